@@ -19,7 +19,7 @@ Number: TypeAlias = int | float
 
 SLEEP_S_MAX = 86_400.0
 POWER_BITS_MAX = 10_000
-"""Limit on the size of a power (3,011 digits). Much larger ones take minutes to compute."""
+"""The most bits in the result of a power, about 3,011 digits. Much larger ones take minutes to compute."""
 
 
 class HandlerFailed(Exception):

@@ -45,7 +45,10 @@ class ControlGroup:
                 self._paths |= dict.fromkeys(controllers.split(","), path.lstrip("/"))
 
     def memory(self) -> list[Memory]:
-        """Return each limit. File cache, active or not, counts as available, since the kernel reclaims it."""
+        """Return the memory limit and free memory of this group and each above it.
+
+        File cache, active or not, counts as available, since the kernel reclaims it.
+        """
         found = []
         for directory in self._ancestors(""):
             for limit_file in ("memory.max", "memory.high"):
@@ -63,7 +66,7 @@ class ControlGroup:
         return [each for each in found if each.total_bytes < UNLIMITED_BYTES]
 
     def cpu_quota(self) -> CpuQuota | None:
-        """Return the lowest quota."""
+        """Return the lowest CPU quota of this group and those above it, or None."""
         found = []
         for directory in self._ancestors(""):
             with suppress(OSError, ValueError, KeyError):
@@ -118,7 +121,7 @@ def _read_statistics(path: Path) -> dict[str, int]:
 
 
 def _read_v1_usage_s(directory: Path) -> float:
-    """Return 0 where the `cpuacct` controller is not mounted together with `cpu`."""
+    """Return the group's CPU time under cgroups v1, or 0 if `cpuacct` is not mounted together with `cpu`."""
     try:
         return int((directory / "cpuacct.usage").read_text()) / 1e9
     except OSError:

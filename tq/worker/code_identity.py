@@ -13,7 +13,7 @@ from tq.app.tasks.definition import Definition
 from tq.app.values.annotations import underlying
 
 FILES_MAX = 10_000
-"""Source files that are read of each package or directory."""
+"""The most source files of one package or directory that go into the digest of the worker's code."""
 DIGEST_BYTES = 6
 _LIBRARY_DIRECTORIES = ("site-packages", "dist-packages")
 _NOT_THE_APPLICATION = ("tq", "__main__", "__mp_main__")

@@ -17,7 +17,10 @@ from tq.worker.slots.consumer import Consumer
 
 @dataclass(frozen=True)
 class FrameworkView:
-    """Reads copy the main loop's state in one step, and changes are handed to that loop."""
+    """Implements `RunningWorker` for any thread.
+
+    Reads copy the main loop's state in one step, and changes are handed to that loop.
+    """
 
     queues: Sequence[str]
     _loop: asyncio.AbstractEventLoop

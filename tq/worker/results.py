@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 DONE, ERROR, TIMEOUT, CRASH, LEASE_LOST, RELEASED, CANCELLED, SNOOZED, FATAL = (int(cause) for cause in Cause)
 
 FAILURES = frozenset({ERROR, TIMEOUT, CRASH, LEASE_LOST, CANCELLED, FATAL})
-"""The causes whose attempts keep their logs."""
+"""The causes that count as failures, for which an attempt's log lines are stored."""
 STORE_DELAY_MS = 10_000
 """How long a task whose object store fails is snoozed on StackDuck's stores, which cannot park."""
 UNPARKED_DELAY_MS = 60_000
@@ -81,7 +81,7 @@ class LargeResult(AttemptResult):
 
 
 class OffloadError(Exception):
-    """Carries an OffloadFailed about the task's own arguments or result. `retry_on` does not apply."""
+    """Wraps an OffloadFailed about the task's own arguments or result, so that `retry_on` does not apply."""
 
 
 class NeedsOtherCode(Exception):
@@ -101,7 +101,7 @@ def would_park(result: AttemptResult, definition: Definition, context: RunningTa
 
 
 def _is_exhausted(result: AttemptResult, definition: Definition, context: RunningTask) -> bool:
-    """Whether a task that can be parked, and has steps or messages, has failed for the last time."""
+    """Whether a durable task that `on_exhausted` can park has now failed for the last time."""
     delivery = context.delivery
     has_begun = context.has_progressed or delivery.saved_steps or delivery.restarts
     if not ((definition.parks or delivery.spans_deploy) and has_begun) or result.park_reason:

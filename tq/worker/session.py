@@ -34,7 +34,7 @@ __all__ = ["FLUSH_SECONDS", "LeaseKey", "QueueOrder", "Session", "SessionListene
 FLUSH_SECONDS = 10.0
 """How long a stopping session waits for the last settles. Covers an election."""
 LINGER_SECONDS = 0.02
-"""The longest that a settle waits for others."""
+"""The longest that a result is delayed so that others can share its Settle."""
 CHANGE_DELAY_SECONDS = 0.1
 """How long a change of queues waits for further ones, which saves a registration for each."""
 

@@ -18,7 +18,7 @@ from tq.worker.diagnostics.crash_file import install_fault_handler
 from tq.worker.output.capture import application_logging
 
 INDEX_VARIABLE = "TQ_PROCESS_INDEX"
-"""Numbers a process among its siblings, so that an App can choose a GPU or a port when it is imported."""
+"""The environment variable that numbers a worker's processes, so an App can pick a GPU or port on import."""
 
 
 class StartupSettings(NamedTuple):

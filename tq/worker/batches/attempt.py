@@ -17,7 +17,7 @@ from tq.worker.results import RELEASED, TIMEOUT, AttemptResult, as_stored
 from tq.worker.slots.reporter import FAILURE_VERBS, AttemptReporter
 
 _NOT_TIMED_OUT = AttemptResult(RELEASED, error="another item of its batch timed out", delay_ms=0)
-"""The result of an item whose own timeout has not passed, which uses no retry."""
+"""The result of an item whose batch timed out before the item's own timeout. It uses no retry."""
 
 
 class BatchAttempt(RunningAttempt):
@@ -36,7 +36,10 @@ class BatchAttempt(RunningAttempt):
         clock: Clock,
         on_end: Callable[[BatchAttempt, int], None],
     ) -> None:
-        """Takes its items from `splitter`, which keeps any that must run again. `on_end` gets its time."""
+        """Start a batch with the next items of `splitter`, which keeps any that must run again.
+
+        on_end: gets this attempt and its run time.
+        """
         items = splitter.take()
         delivery, now_ms = pack_batch(items), clock.monotonic_ms()
         context = RunningTask(delivery, _ItemReporter(items, session.heartbeats), clock, now_ms)

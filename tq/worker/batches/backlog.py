@@ -13,11 +13,14 @@ from tq.worker.link.result_sender import LeaseKey
 from tq.workflows.results import find_reference
 
 ITEM_OVERHEAD_BYTES = 64
-"""What is added to an item's size, for the numbers of a packed delivery."""
+"""The bytes that are added to each batch item's size, for the other fields of its packed delivery."""
 
 
 class Backlog:
-    """A FIFO, bounded by the capacity of its session. Times are on the monotonic clock."""
+    """The queue of items that wait to form a batch, bounded by its session's capacity.
+
+    Times are monotonic.
+    """
 
     def __init__(self, policy: BatchPolicy) -> None:
         self._policy = policy
@@ -46,7 +49,7 @@ class Backlog:
                 self._expires_ms = now_ms + item.expires_in_ms
 
     def flush(self, now_ms: int) -> None:
-        """Let the items that have arrived so far wait for no others."""
+        """Make the items that have arrived so far due now, without waiting for a full batch."""
         self._flushed_ms = now_ms
 
     @property

@@ -19,9 +19,9 @@ from tq.worker.slots.scheduler import SLOT_WAIT_MS_MAX
 from tq.worker.worker_options import WorkerOptions
 
 COVERED_WAIT_MS = LEASE_SLACK_MS // 2 - SLOT_WAIT_MS_MAX
-"""The longest `wait` that a lease covers. With a longer one, each lease is extended on arrival."""
+"""The longest batch `wait` that an ordinary lease covers. With a longer one, each is extended on arrival."""
 SHORT_RUN_MS = SLOT_WAIT_MS_MAX // 2
-"""The run time below which one more batch is collected than there are slots, so that none waits."""
+"""The run time below which one more batch is collected than there are slots, so that no slot is idle."""
 RENEW_MS = 30_000
 """How often the leases of a split batch are extended while they wait for their call."""
 
@@ -50,7 +50,10 @@ class BatchCollector:
         self._items_max = min(options.max_tasks or CAPACITY_MAX, CAPACITY_MAX)
         self._backlog = Backlog(self._policy)
         self._splitters: list[BatchSplitter] = []
-        """Batches that have begun, and isolated items. They run before the backlog, and wait for any time."""
+        """The batches that are being run in parts, and the items that must run alone.
+
+        They run before the backlog, and are never given back for waiting too long.
+        """
         self._running: dict[LeaseKey, BatchAttempt] = {}
         """The batch of each running item."""
         self._timer: asyncio.TimerHandle | None = None
@@ -214,7 +217,10 @@ class BatchCollector:
             self._on_idle()
 
     def _withdraw(self, results: Mapping[LeaseKey, AttemptResult]) -> None:
-        """Give these items their results. A running batch goes on for its other items, if it has any."""
+        """End these items with the given results.
+
+        A running batch continues for its other items, if it has any.
+        """
         attempts: dict[BatchAttempt, AttemptResult] = {}
         for key, result in results.items():
             if (attempt := self._running.get(key)) is None:

@@ -27,7 +27,10 @@ _NOT_SPLIT = (
 
 
 class BatchSplitter:
-    """The items of one batch that have no result yet. Calls of `take` and `record` alternate."""
+    """Runs one batch in ever smaller parts, until each item has a result.
+
+    Calls of `take` and `record` alternate.
+    """
 
     def __init__(self, items: list[Delivery], split: bool | None = None) -> None:
         """Take the items of a batch. split: the option of `App.batch`."""
@@ -38,7 +41,10 @@ class BatchSplitter:
         """By task id, the last failure in which a waiting item took part."""
         self._failed_alone = 0
         self._takes_last = False
-        """Whether parts come from the end. That changes after a bad item, so neighbours seem no outage."""
+        """Whether the next part is taken from the end of the batch.
+
+        That flips after a bad item, so that neighbouring bad items are not taken for an outage.
+        """
         self.part: list[Delivery] = []
         """The items of the call that is running."""
 
@@ -59,7 +65,7 @@ class BatchSplitter:
     def record(
         self, results: Sequence[AttemptResult | None], shared: AttemptResult
     ) -> list[tuple[Delivery, AttemptResult]]:
-        """Return the items to settle after a call. One whose result is None has the call's, `shared`."""
+        """Record a call's results, and return the items to settle. An item without a result gets `shared`."""
         part, self.part = self.part, []
         has_failed = shared.cause in (ERROR, FATAL, TIMEOUT, CRASH) and None in results
         settled, suspects = [], []
@@ -108,7 +114,9 @@ def _is_suspect(item: Delivery, failure: AttemptResult) -> bool:
 
 
 def _must_fail_alone(item: Delivery, failure: AttemptResult) -> bool:
-    """Whether the failure would dead-letter the item, or count toward its few crashes."""
+    """Whether an item must be retried alone first, because this failure is a crash or would dead-letter
+    it.
+    """
     return failure.cause in (FATAL, CRASH) or _count_failures(item) >= item.max_retries
 
 

@@ -9,11 +9,11 @@ from tq.messages import Delivery
 from tq.worker.results import FAILURES, AttemptResult
 
 _PREFIX = b"\xc1batch"
-"""Begins a packed batch. It starts neither msgpack nor JSON."""
+"""The bytes that begin a packed batch. Neither msgpack nor JSON can start with them."""
 
 
 def pack_batch(items: Sequence[Delivery]) -> Delivery:
-    """Return the delivery that the handler's context describes.
+    """Pack a batch's items into one delivery, which the handler's context describes.
 
     It has the first item's id, the shortest timeout, the highest attempt and token, and the metadata that
     all items share.
@@ -52,7 +52,9 @@ def pack_results(overall: AttemptResult, results: Sequence[AttemptResult | None]
 
 
 def unpack_results(result: AttemptResult, count: int) -> tuple[list[AttemptResult | None], AttemptResult]:
-    """Return each item's result, and the one for which None stands. The failed ones get the batch's logs.
+    """Return each item's result, and the shared one that applies where that is None.
+
+    The failed ones get the batch's logs.
 
     A batch that was stopped or crashed has the same result for all.
     """

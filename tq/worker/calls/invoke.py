@@ -238,14 +238,17 @@ def _run_batch_sync(app: App, definition: Definition, context: RunningTask) -> A
 
 
 def _freeing_steps(context: RunningTask, result: AttemptResult) -> AttemptResult:
-    """Call last, because the result of a stopped task needs the traceback that this drops."""
+    """Free the run's steps, and return `result`.
+
+    Call this last, because the result of a stopped task needs the traceback that this drops.
+    """
     with suppress(Stopped):  # a late stop must not replace the result
         context.free_steps()
     return result
 
 
 def _suspended(context: RunningTask) -> AttemptResult | None:
-    """Return the run's suspension, if any.
+    """Return the attempt's result if a wait has ended the run, or else None.
 
     A suspension decides the result, whatever wrapped or swallowed its exception.
     """
@@ -291,7 +294,10 @@ def _unless_repeating(steps: Steps, error: BaseException, result: AttemptResult)
 
 
 def _parked(steps: Steps, result: AttemptResult) -> AttemptResult:
-    """Return the result of a run that has finished. Its cause is for a broker that cannot park."""
+    """Add to a result the reason for parking, if the replay did not fit, or else any note about a retry.
+
+    The result's cause then matters only to a broker that cannot park.
+    """
     if not (mismatch := steps.checker.mismatch):
         note = steps.retry_note
         return result._replace(error=truncate_error(f"{result.error}\n\n{note}")) if note else result
@@ -372,7 +378,7 @@ def _call_to_completion(call: Callable[[], object]) -> object:
 
 
 def _needs_store(definition: Definition, context: RunningTask, payload: bytes) -> bool:
-    """Whether `_bound` blocks."""
+    """Whether decoding the task's arguments would block on the object store."""
     offloader = definition._offloader
     is_unwritten = offloader is not None and context.delivery.task_id in offloader.unwritten
     return is_unwritten or needs_download(payload, definition)

@@ -1,4 +1,4 @@
-"""Requeues an attempt that failed because the signal that stops its worker also reached its command.
+"""Requeues an attempt that failed because the signal that stops its worker also reached its subprocess.
 
 A failure is put down to the stop only if all of these hold:
 
@@ -32,7 +32,7 @@ POLL_S = 0.01
 
 
 def note_interrupt(context: RunningTask, error: BaseException) -> None:
-    """Count a KeyboardInterrupt as a command that died of SIGINT.
+    """Treat a KeyboardInterrupt as if a subprocess of the task had died of SIGINT.
 
     The worker keeps SIGINT from its tasks, but a process pool raises the interrupt of one of its processes.
     """
@@ -43,7 +43,10 @@ def note_interrupt(context: RunningTask, error: BaseException) -> None:
 
 
 def excuse(context: RunningTask, result: AttemptResult) -> AttemptResult:
-    """Return the result to settle for a handler that has raised, or for a batch. May block briefly."""
+    """Replace a failure with a requeue if the worker's stop signal has killed the task's subprocess.
+
+    Call this for a handler that has raised, or for a batch. It may block briefly.
+    """
     while (verdict := _judge(context, result)) is None:
         time.sleep(POLL_S)
     return verdict
@@ -57,7 +60,9 @@ async def aexcuse(context: RunningTask, result: AttemptResult) -> AttemptResult:
 
 
 def requeued(delivery: Delivery, what: str, number: int, error: str) -> AttemptResult:
-    """Return the result of an attempt whose command or process (`what`) died of this stop signal."""
+    """Return the result that requeues an attempt whose subprocess or process, `what`, died of a stop
+    signal.
+    """
     reason = f"{what} died of the {signal.Signals(number).name} that stopped the worker"
     return requeued_for(delivery, reason, error)
 
@@ -81,7 +86,7 @@ def requeued_for(delivery: Delivery, reason: str, error: str = "") -> AttemptRes
 
 
 def _judge(context: RunningTask, result: AttemptResult) -> AttemptResult | None:
-    """Return None while the verdict is open."""
+    """Return the result to settle after a subprocess failed, or None while a stop signal may still arrive."""
     failed = [each for each in commands_of(context) if each.has_failed]
     if not failed or context.cancelled:
         return result

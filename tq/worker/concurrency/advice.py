@@ -16,12 +16,18 @@ WINDOW_S = 2.0
 BUSY_SHARE_MIN = 0.75
 IDLE_CORES_MAX = 0.3
 BUSY_CORES_MIN, BUSY_CORES_MAX = 0.8, 1.3
-"""A process that uses this much CPU is bound by the GIL. Above that, its tasks release the GIL."""
+"""The range of CPU use, in cores, in which a process counts as bound by the GIL.
+
+Above it, the tasks must be releasing the GIL.
+"""
 _AUTO_REMEDY = "a higher --concurrency, or none"
 
 
 class ConcurrencyAdvisor:
-    """Logs each piece of advice once, if there is a backlog. The broker gets `needs_slots`."""
+    """Advises once in the log to raise the concurrency or add processes, if tasks are waiting.
+
+    The broker is told too, through `needs_slots`.
+    """
 
     def __init__(
         self,

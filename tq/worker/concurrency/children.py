@@ -16,7 +16,7 @@ LINGER_MS = 10_000
 
 
 class ChildSlots:
-    """The slots of the process executor.
+    """Adapts the number of child processes to the slots that automatic concurrency has chosen.
 
     size: the slots whose child is ready or starting.
     has_failed_start: one of the further children could not load the App.
@@ -35,7 +35,7 @@ class ChildSlots:
         self.size = pool.size
         self._starting: list[ChildProcess] = []
         self._needed_ms = 0
-        """When the pool last had no surplus."""
+        """When the pool last had no more children than its limit."""
         self.has_failed_start = False
 
     @property
@@ -51,17 +51,22 @@ class ChildSlots:
         return cap and max(cap, self._floor)
 
     def has_room_to_double(self) -> bool:
-        """Whether a core is free, and twice the children fit at their peak, which only an end reveals."""
+        """Whether a core is free, and twice the children would fit in memory at their peak use.
+
+        That peak is known only once a task has ended.
+        """
         needed_bytes = 2 * self.size * self._pool.footprint.peak_bytes * self._workers
         has_memory = 0 < needed_bytes <= self._resources.spare_bytes
         return has_memory and not self._resources.are_children_busy(self._cores)
 
     def allow(self, limit: int) -> None:
-        """Let the pool start a child on demand for the slot beside long tasks."""
+        """Let the pool start children on demand, up to `limit`, for the extra slot that long tasks leave
+        free.
+        """
         self._pool.grow_to(limit)
 
     def start_children(self, slots: int) -> None:
-        """Take the next step towards this many ready children."""
+        """Start further child processes, at most one per core at a time, until `slots` are ready."""
         failed = sum(child.started.is_set() and not child.is_ready for child in self._starting)
         self._starting = [child for child in self._starting if not child.started.is_set()]
         self.size = max(self.size - failed, self._floor)

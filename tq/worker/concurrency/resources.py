@@ -19,9 +19,12 @@ OWN_CORES_NEGLIGIBLE = 0.1
 CPU_WINDOW_S_MIN, CPU_WINDOW_S_MAX = 0.04, 1.0
 MEMORY_INTERVAL_S = 0.1
 RESERVE_SHARE, RESERVE_BYTES_MAX = 0.1, 1024**3
-"""Growth leaves this much memory free, and below half of it the slots shrink."""
+"""The memory that adding slots must leave free: this share, but at most this many bytes.
+
+Below half of it, slots are removed.
+"""
 PEAK_S = 300.0
-"""How long growth leaves room for a peak of the tasks' memory."""
+"""How long the tasks' peak memory use is remembered when deciding whether to add slots."""
 BUSY_CHILDREN_S = 1.0
 """How long the finding that child processes are busy is reused.
 
@@ -50,13 +53,13 @@ class Resources:
         self._memory = self._read_memory()
         self._memory_read_s = self._peak_s = self._cpu_times.wall
         self.idle_spare_bytes = _spare_bytes(self._memory)
-        """The memory that all tasks together may use."""
+        """The free memory, less a reserve, when no task was running. All tasks together may use this much."""
         self._peak_bytes = 0
         """The most memory that the tasks have recently used."""
         self._children_busy_until_s: dict[int, float] = {}
 
     def sample(self, *, is_idle: bool) -> None:
-        """Keep the measurements recent. Memory that is used while no task runs is not charged to tasks."""
+        """Refresh the CPU measurement if it is old. While idle, also note the free memory as the baseline."""
         if time.monotonic() - self._cpu_times.wall >= CPU_WINDOW_S_MAX:
             self._measure_cpu()
             if is_idle:
@@ -78,7 +81,7 @@ class Resources:
         return MemoryUse(own_bytes, own_bytes + missed_bytes, spare_bytes)
 
     def start_measuring(self) -> None:
-        """Leave the idle time before this moment out of the next measurement."""
+        """Begin a new CPU measurement now, so that it leaves out the idle time before."""
         self._cpu_times = self._read_cpu_times()
 
     def has_room_to_grow(self) -> bool:
@@ -94,7 +97,7 @@ class Resources:
         return _spare_bytes(self._current_memory())
 
     def are_children_busy(self, count: int) -> bool:
-        """Whether this many descendants want a core, or did a moment ago."""
+        """Whether at least `count` descendant processes are running or runnable, or were a moment ago."""
         if time.monotonic() < self._children_busy_until_s.get(count, 0.0):
             return True
         if is_busy := has_busy_children(count):

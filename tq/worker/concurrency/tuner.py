@@ -35,9 +35,9 @@ WAKE_S = 0.005
 REVIEW_MS = 100
 """The interval at which memory and the running task types are looked at."""
 IN_USE_MS = 1_000
-"""How long after its last task an executor counts towards the capacity."""
+"""How long after its last task an executor's slots still count towards the worker's capacity."""
 OVERFLOW_MS = 250
-"""The shortest wait for a slot that lowers the capacity."""
+"""How long a task must wait for its executor before the worker lowers its capacity."""
 KNOWN_TYPE_ATTEMPTS_MIN = 16
 KEPT_BUFFER_BYTES_MAX = 1024**2
 _NOUNS = {"thread": "threads", "async": "coroutines", "process": "child processes"}
@@ -77,7 +77,7 @@ class _ExecutorEnvironment:
     def has_room_to_grow(self) -> bool:
         """Whether the executor may get more slots.
 
-        Growth also waits for the first end of each type that the broker does not limit.
+        Unless the broker limits tasks by type, one task of each running type must have ended first.
         """
         limits_types = self._consumer.session.connection.limits_types
         return (
@@ -188,13 +188,19 @@ class SlotTuner:
             self._timer = asyncio.get_running_loop().call_later(WAKE_S, self._wake)
 
     def is_growth_suspect(self, attempt: RunningAttempt) -> bool:
-        """Call for a failed attempt that still has its slot."""
+        """Whether a failure may be due to recently added slots.
+
+        Call this while the attempt still has its slot.
+        """
         controller = self._controllers[executor := attempt.definition.lane]
         running = self._pools[executor].running
         return controller.is_growth_suspect(attempt.started_ms / 1000, running)
 
     def on_failure(self) -> None:
-        """Decide at once: slots above a connection limit fail a task every few milliseconds."""
+        """Update the slots at once after a failure.
+
+        Above a connection limit, a task fails every few milliseconds.
+        """
         if self._timer is not None:
             self._update()
 
@@ -233,7 +239,10 @@ class SlotTuner:
             self._offer(capacity)
 
     def _review_types(self, now_ms: int) -> bool:
-        """Return whether a review was due."""
+        """Update the limits per task type from memory use and run times, if that is due.
+
+        Return whether it was.
+        """
         is_due = now_ms - self._reviewed_ms >= REVIEW_MS and not self._is_idle
         if not (is_due or self._types.has_news):
             return False
@@ -243,9 +252,8 @@ class SlotTuner:
         return True
 
     def _return_surplus(self) -> None:
-        """Requeue the surplus of long tasks.
-
-        Long tasks that already wait here would take the slot that is left for other types.
+        """Requeue the long tasks that wait in this worker, which would take the slot that is left for other
+        types.
         """
         surplus = [
             attempt.key
@@ -281,9 +289,10 @@ class SlotTuner:
             log.info("slots_limited", text, executor=executor, slots=cap)
 
     def _slots_of(self, executor: str) -> ExecutorSlots:
-        """Return an executor's number of slots.
+        """Return an executor's number of slots, and the most that it may have.
 
-        The slot beside long tasks may exceed a default ceiling, and a child per core, but no cap.
+        The extra slot for other types, while long tasks run, may exceed a default ceiling and one child per
+        core, but no cap.
         """
         controller = self._controllers[executor]
         slots, ceiling = controller.slots, controller.ceiling
@@ -294,7 +303,10 @@ class SlotTuner:
         return ExecutorSlots(slots, min(ceiling + (not is_capped), self._slots_max))
 
     def _resize(self, executor: str) -> bool:
-        """Give the executor its slots, and one more beside long tasks. Return whether that is a change."""
+        """Set an executor's slots, with one more for other types if long tasks fill it.
+
+        Return if that changed.
+        """
         slots, ceiling = self._slots_of(executor)
         if slots < ceiling and self._connection.limits_types and self._types.leaves_room(executor, slots):
             slots += not self._resources.is_memory_short()

@@ -19,7 +19,10 @@ LONG_RUN_MS = 1_000
 TASK_BYTES_MIN = 2 * 1024**2
 """The least memory per task that counts. Less is within the noise of the measurement."""
 REMEASURE_MS_MIN = 2_000
-"""The least time between two estimates. One may include an import, so later windows correct it."""
+"""The least time between two estimates of a task type's memory.
+
+The first may include an import, so later ones correct it.
+"""
 
 
 class MemoryUse(NamedTuple):
@@ -51,7 +54,7 @@ class ExecutorSlots(NamedTuple):
 
 
 class _Window:
-    """The extremes of memory use while the tasks of one type ran."""
+    """The lowest and highest memory use during a period in which the tasks of one type ran."""
 
     def __init__(self, before: MemoryUse, now: MemoryUse, now_ms: int) -> None:
         self.began_ms = now_ms
@@ -85,17 +88,20 @@ class TypeLimits:
         self._memory = memory
         self._has_several_types = has_several_types
         self._task_bytes: dict[str, int] = {}
-        """The estimated peak of one task, for each type of which one has ended."""
+        """The estimated peak memory of one task, for each task type of which one has ended."""
         self._windows: dict[str, _Window] = {}
         self._warm_types: set[str] = set()
-        """The waits of these types count as ends. No such task is long, since a warm run gives way."""
+        """The task types that have had warm runs, whose waits count as ends.
+
+        Such a task never counts as long, since a warm run gives up its slot when it is needed.
+        """
         self._ended_types = 0
         self.is_memory_bound = False
         """Whether memory has ever limited a type."""
         self._executors: dict[str, str] = {}
         self._running: Counter[str] = Counter()
         self._long: dict[str, dict[str, int]] = {}
-        """The running tasks of each long type, by executor."""
+        """How many tasks of each long-running type are running, by executor."""
 
     @property
     def has_news(self) -> bool:
@@ -130,7 +136,10 @@ class TypeLimits:
         return 2 * sum(self._long.get(executor, {}).values()) > slots
 
     def find(self, executors: Mapping[str, ExecutorSlots], capacity: int, spare_bytes: int) -> dict[str, int]:
-        """Return `SetCapacity.type_limits`. spare_bytes: the memory for all tasks of this worker."""
+        """Return the most tasks of each type that this worker may run, as `SetCapacity.type_limits`.
+
+        spare_bytes: the memory for all tasks of this worker.
+        """
         if capacity <= SLOTS_MIN:
             return {}
         limits = dict.fromkeys(self._task_bytes, CAPACITY_MAX)

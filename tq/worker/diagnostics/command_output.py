@@ -1,4 +1,4 @@
-"""Reads what a task's commands write to the worker's stdout and stderr, and passes it on unchanged.
+"""Copies what a task's subprocesses write to the worker's stdout and stderr, and passes it on unchanged.
 
 Tasks share those descriptors, so a command that would inherit one gets a pipe to the relay instead. That must
 not change what a program does, so a stream is left alone if:
@@ -24,10 +24,10 @@ from tq.app.running import RUNNING, RunningTask
 from tq.worker.diagnostics.relay_link import RelayLink
 
 STARTING_MAX = 32
-"""The pipes that this process holds at once, for commands that are starting."""
+"""The most output pipes that this process holds at once, for subprocesses that are starting."""
 
 type Keep = Callable[[RunningTask, str, str, int], None]
-"""Keeps a command's output. It takes the attempt, the stream's name, the text and the stream's number."""
+"""A function that stores a subprocess's output, given the attempt, stream name, text and stream number."""
 
 
 class _Capture:
@@ -46,7 +46,7 @@ _streams: dict[RunningTask, list[tuple[RelayLink, int]]] = {}
 
 
 def note_own_streams() -> None:
-    """Take the files that descriptors 1 and 2 have now for the worker's own."""
+    """Record which files are the worker's own stdout and stderr, so that only those are captured."""
     with suppress(OSError):
         _Capture.own_files = frozenset(map(_file_of, (1, 2)))
 
@@ -66,7 +66,7 @@ def capture_commands(keep: Keep) -> None:
 
 
 def finish_commands(context: RunningTask) -> None:
-    """Keep what the attempt's commands have written so far, and stop reading."""
+    """Store what the attempt's subprocesses have written so far, and stop capturing their output."""
     if _streams and (streams := _streams.pop(context, None)):
         relay = streams[-1][0]  # any earlier one has exited
         relay.finish([number for each, number in streams if each is relay])
@@ -109,7 +109,7 @@ def _redirected(options: dict[str, Any], keep: Keep, *, are_keywords: bool) -> I
 
 
 def _is_detached(options: dict[str, Any]) -> bool:
-    """Whether a command may leave the task's streams.
+    """Whether these Popen options may detach the subprocess from the worker, so its output is not captured.
 
     A `preexec_fn` is usually `os.setsid`, and may do anything to the streams.
     """
@@ -146,7 +146,10 @@ def _open_pipe(
 
 
 def _find_relay(descriptors_max: int) -> RelayLink | None:
-    """Return the relay, which is started at the first command, and again if it has been killed."""
+    """Return the process that relays subprocess output, and start it if it is not running.
+
+    None if it cannot.
+    """
     with _Capture.lock:
         if _Capture.can_start_relay and not (_Capture.relay and _Capture.relay.is_connected):
             _Capture.relay = None

@@ -1,4 +1,4 @@
-"""Names `on_exhausted` when a failure that it would have parked leads to a compensation."""
+"""Suggests `on_exhausted="park"` when a failure that it would have parked runs compensations instead."""
 
 from collections.abc import Iterable
 
@@ -11,7 +11,9 @@ _log = get_logger("worker")
 
 
 class CompensatedFailures:
-    """Warns once for each task type."""
+    """Warns, once for each task type, that a failure has run compensations which parking would have
+    avoided.
+    """
 
     def __init__(self) -> None:
         self._warned: set[str] = set()

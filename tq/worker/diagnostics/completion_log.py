@@ -8,7 +8,7 @@ from tq.model.payloads import readable_result
 from tq.telemetry.logs import WINDOW_MS, Logger, is_dev, log_withheld
 
 LINES_MAX = 100
-"""Lines per window. A line costs more than a trivial task, but these take under 1 % of a core."""
+"""The most "completed" lines per period. A line costs more than a trivial task, but these take under 1 %."""
 
 
 RESULT_CHARS_MAX = 60
@@ -32,7 +32,7 @@ def _describe(delivery: Delivery, took_ms: int, result: bytes) -> str:
 class CompletionLog:
     """Logs completed tasks, at a limited rate.
 
-    Unlike a LogThrottle, it counts a withheld line with one addition, because every task passes here.
+    Unlike a LogThrottle, it counts a suppressed line with one addition, because every task passes here.
 
     Not thread-safe. The owner must call `tick` periodically, and `flush` at the end.
     """

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from tq.worker.cgroups import ControlGroup
 
 SAMPLES_KEPT = 10
-"""How many samples of the count of kills are kept.
+"""How many recent samples of the kernel's count of out-of-memory kills are kept.
 
 An out-of-memory kill is counted before its victim has exited, so the latest sample may include it.
 """
@@ -22,7 +22,10 @@ class OomWatch:
         self.sample()
 
     def sample(self) -> None:
-        """Call about once a second, so that an old kill is not taken for a new one."""
+        """Read the kernel's count of kills.
+
+        Call about once a second, so an old kill is not taken for a new one.
+        """
         self._samples.append(self._count_kills())
 
     def has_killed(self) -> bool | None:

@@ -1,4 +1,4 @@
-"""Finds the lines whose memory stays, by tracing this process's allocations for a while.
+"""Finds the source lines that leak memory, by tracing this process's allocations for a while.
 
 A running task holds memory too, but not a growing amount. So a line counts only if the least that it held in
 the second half of the time is well above the least that it held in the first.

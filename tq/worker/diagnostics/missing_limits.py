@@ -16,7 +16,7 @@ log = get_logger("worker")
 
 
 class MissingLimits:
-    """Warns once per task type."""
+    """Warns, once per task type, of tasks that arrive without a limit that their definition declares."""
 
     def __init__(self, registry: Registry) -> None:
         self._registry = registry

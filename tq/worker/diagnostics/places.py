@@ -14,7 +14,9 @@ _LIBRARIES = ("<", sysconfig.get_path("stdlib") + os.sep, os.path.dirname(tq.__f
 
 
 def line_of(frames: Sequence[Frame], amount: int) -> ProfilePlace:
-    """Return the innermost of these frames that is the application's, or else the innermost."""
+    """Attribute `amount` to the innermost line of the application in a stack, or else to its innermost
+    line.
+    """
     own = (each for each in reversed(frames) if not _is_library(each.path))
     path, line, function = next(own, frames[-1])
     source = linecache.getline(path, line).strip()
@@ -22,7 +24,7 @@ def line_of(frames: Sequence[Frame], amount: int) -> ProfilePlace:
 
 
 def functions_of(frames: Sequence[Frame], amount: int) -> list[ProfilePlace]:
-    """Return each function once, however deeply it recurses."""
+    """Attribute `amount` to each function in a stack, once however deeply it recurses."""
     functions = {(each.path, each.function) for each in frames}
     return [ProfilePlace(_fitted(path), 0, _fitted(name), "", amount) for path, name in functions]
 

@@ -1,4 +1,4 @@
-"""Starts the relay of `relay_process`, and receives its copies of the commands' output."""
+"""Starts the process of `relay_process`, and receives its copies of the subprocesses' output."""
 
 import codecs
 import os
@@ -23,7 +23,7 @@ Each takes two of the relay's descriptors. It has the worker's limit, which is u
 """
 START_WAIT_S = 10.0
 WAIT_S = 5.0
-"""Bounds a request and its reply, should the relay be blocked on the worker's own output."""
+"""The timeout of a request to the relay, which may be blocked writing to the worker's own output."""
 
 
 class _Stream:

@@ -1,4 +1,4 @@
-"""The relay: a process that passes the output of a worker's commands on, and sends the worker a copy.
+"""The relay: a process that passes on the output of the tasks' subprocesses, and sends the worker a copy.
 
 It holds the pipes, so they use none of the worker's descriptors. It lasts until the worker and all those
 commands have closed their ends, so a command never dies of SIGPIPE. It never waits for the worker.
@@ -23,7 +23,10 @@ HEADER = struct.Struct(">BQI")
 
 READ_BYTES = 64 * 1024
 LAST_READS_MAX = 16
-"""The most reads before FINISHED. They empty the largest pipe, and bound a command that never stops."""
+"""The most reads of a pipe before the relay answers FINISH.
+
+They empty the largest pipe, and bound a subprocess that never stops writing.
+"""
 UNSENT_BYTES_MAX = 64 * 1024
 """The most output kept per stream while the worker is not reading. It keeps only the last lines anyway."""
 
@@ -35,7 +38,7 @@ class Relay:
         self._streams: dict[int, tuple[int, int]] = {}
         """The pipe and the target of each stream."""
         self._unsent: dict[int, bytes] = {}
-        """The output that the worker lacks, for each stream that it has not finished."""
+        """The output that has not been sent to the worker yet, for each stream that it has not finished."""
         self._outgoing = bytearray()
         self._is_connected = True
 

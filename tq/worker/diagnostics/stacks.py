@@ -16,7 +16,7 @@ HEADING = "Stack (most recent call last):"
 FRAMES_MAX = 60
 """The most frames that are shown. A deeper stack loses its middle."""
 BRANCHES_MAX = 4
-"""Places shown for a task that awaits several others."""
+"""The most stacks that are shown for an asyncio task that awaits several others."""
 SOURCE_CHARS_MAX = 160
 
 _PACKAGE = os.path.dirname(tq.__file__) + os.sep
@@ -28,7 +28,7 @@ _RUNNER = re.compile(
     r"^<frozen |/python3[^/]*/(asyncio/|concurrent/|(threading|contextlib|runpy|selectors)\.py)"
     r"|-packages/(celery|django/tasks|django_tasks|asgiref|sentry_sdk|opentelemetry|uvloop)/"
 )
-"""Libraries that stand between the worker and a handler."""
+"""Matches the paths of the libraries whose frames lie between the worker's and a handler's."""
 
 
 def thread_stack(ident: int | None) -> str:
@@ -65,7 +65,7 @@ def format_stack(frames: Sequence[Frame]) -> str:
 
 
 def chains_in(stack: str) -> list[list[Frame]]:
-    """Return the frames of a formatted stack, for each place at which it waits."""
+    """Parse a formatted stack back into frames, with one list for each place at which the task waits."""
     shared, *branches = (
         [Frame(path, int(line), function) for path, line, function in _FRAME.findall(part)]
         for part in _BRANCH.split(stack)

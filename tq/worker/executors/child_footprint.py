@@ -38,7 +38,7 @@ class DatabaseUse(IntEnum):
     NONE = 0
     CONNECTION = 1
     CONTENDED = 2
-    """SQLite, which has one writer, or Django's pool, which opens several connections in each process."""
+    """The child uses SQLite, which has one writer, or Django's pool, which opens several connections."""
 
 
 class Footprint(NamedTuple):
@@ -63,7 +63,10 @@ class FootprintWatch:
         after_import("sqlalchemy", self._watch_sqlalchemy)
 
     def report(self, task_type: str, send: Callable[[int, int], None]) -> None:
-        """Call after each task. Sends a changed footprint: at once for a new type or database, else soon."""
+        """Send the worker this child's memory and database use, if changed. Call after each task.
+
+        It is sent at once for a new task type or database, and otherwise soon.
+        """
         if not self._database and not sys.modules.keys().isdisjoint(SQL_DRIVERS):
             self._note(DatabaseUse.CONNECTION)
         now_s = time.monotonic()

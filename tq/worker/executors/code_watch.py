@@ -21,7 +21,10 @@ PACKAGE_FILES_MAX = 10_000
 
 
 class CodeWatch:
-    """Covers the imported modules outside the standard library, and the rest of the App's package."""
+    """Warns if a source file changes on disk after the worker has imported it.
+
+    It covers the imported modules outside the standard library, and the rest of the App's package.
+    """
 
     def __init__(self, app_path: str) -> None:
         paths = [*_package_files(app_path), *_module_files()]

@@ -38,10 +38,12 @@ _SLEEPS = frozenset(
 class Section(Enum):
     ORDINARY = auto()
     CLEANUP = auto()
-    """Below a lock's method, a context manager's or a finalizer, or repeating a line that uses a lock. That
-    is usually brief, but need not end."""
+    """The thread is in cleanup code, which is usually brief but need not end.
+
+    That is a method of a lock or context manager, a finalizer, or a repeated line that uses a lock.
+    """
     CRITICAL = auto()
-    """In the import machinery, or on the very line that takes or releases a lock."""
+    """The thread is in the import machinery, or on the very line that takes or releases a lock."""
 
 
 def section_of(frames: Sequence[FrameType]) -> Section:
@@ -71,7 +73,7 @@ def module_being_imported(frames: Sequence[FrameType]) -> str:
 
 
 def _start_of_module(frames: Sequence[FrameType]) -> int:
-    """Return the position of that module's frame, or 0."""
+    """Return the index of the frame of the innermost module that is being imported, or 0."""
     for position in range(len(frames) - 1, 0, -1):
         caller, code = frames[position - 1].f_code, frames[position].f_code
         if caller.co_filename == _IMPORT_MACHINERY and code.co_name == "<module>":

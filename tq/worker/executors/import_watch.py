@@ -16,9 +16,9 @@ def after_import(name: str, callback: Callable[[], None]) -> None:
 
 
 class _Finder:
-    """An import hook that notes imports.
+    """An import hook that calls back once a certain module has been imported.
 
-    Stays installed, because removing it could make an import in another thread skip the next finder.
+    It stays installed, because removing it could make an import in another thread skip the next finder.
     """
 
     def __init__(self, name: str, callback: Callable[[], None]) -> None:

@@ -11,7 +11,10 @@ from tq.worker.results import AttemptResult
 
 
 class ResultMailbox:
-    """Wakes the loop once per batch, and not for a result that may wait. Bounded by the worker's leases."""
+    """Passes results from handler threads to the main loop, which it wakes once for many results.
+
+    A result that may wait does not wake the loop. The worker's leases bound the size.
+    """
 
     def __init__(
         self, loop: asyncio.AbstractEventLoop, may_wait: Callable[[RunningAttempt, AttemptResult, int], bool]

@@ -18,7 +18,7 @@ READY, ENDED, PROGRESS, EXTEND, STEP, PART, SAVED, FOOTPRINT = range(8)
 [STEP, is_in_step, has_progressed, failed_steps], [SAVED] after each new step, [FOOTPRINT, *Footprint], and
 [PART, bytes], which holds leading bytes of the next result."""
 PART_BYTES = FRAME_BYTES_MAX - 1024**2
-"""The largest part of a message. Only the results of a batch need several."""
+"""The most bytes of a result in one message to the worker. Only the results of a batch need several."""
 NOTICE, APP_MESSAGE, RESUME = 0, -1, -2
 """The kinds of the worker's messages that are no tasks.
 

@@ -10,7 +10,7 @@ from tq.worker.attempt import RunningAttempt
 
 
 class PrefetchBuffer:
-    """A thread-safe FIFO, bounded by the prefetch limit.
+    """A thread-safe queue of the prefetched tasks that wait for a slot, bounded by the prefetch limit.
 
     A task that has waited longer than PREFETCH_WAIT_MS_MAX never starts, since the broker may meanwhile have
     paused, expired or outranked it.
@@ -22,7 +22,8 @@ class PrefetchBuffer:
     def __init__(self, clock: Clock, contended: Container[str]) -> None:
         """Start empty.
 
-        contended: the executors that must now give their slots back, instead of passing them on.
+        contended: the executors whose free slots the scheduler must assign, so they may not call
+        `take_after`.
         """
         self._contended = contended
         self._clock = clock
@@ -36,7 +37,7 @@ class PrefetchBuffer:
 
     @property
     def available(self) -> int:
-        """The number of tasks that are not lent."""
+        """The number of prefetched tasks that are not queued in a child process."""
         return len(self._waiting)
 
     def add(self, attempt: RunningAttempt) -> None:
@@ -44,7 +45,9 @@ class PrefetchBuffer:
         self._waiting.append(attempt)
 
     def take(self, has_room: Callable[[str], bool]) -> RunningAttempt | None:
-        """Start the oldest task's clock and return it, unless it is overdue or its executor has no slot."""
+        """Start and return the oldest task, unless it has waited too long or its executor has no free
+        slot.
+        """
         if self._lent and not self._waiting and has_room("process"):
             self._recall()  # a slot is free, so nothing should wait in a busy child
         return self._take_oldest(has_room)
@@ -94,7 +97,9 @@ class PrefetchBuffer:
             return attempts
 
     def overdue_in_ms(self) -> int | None:
-        """Return the time until the oldest task is overdue, or None if the buffer is empty."""
+        """Return the time until the oldest task has waited too long to start, or None if the buffer is
+        empty.
+        """
         with self._lock:
             attempts = [self._waiting[0], *self._lent] if self._waiting else self._lent
             if not attempts:
@@ -105,11 +110,17 @@ class PrefetchBuffer:
     # Lending
 
     def set_borrower(self, recall: Callable[[], None]) -> None:
-        """Register the borrower, whose `recall` must pass every lent task to `restore` or `start_lent`."""
+        """Register the process executor's `recall`, which takes back the tasks queued in its children.
+
+        It must pass each of them to `restore` or `start_lent`.
+        """
         self._recall = recall
 
     def lend(self, executor: str, count: int, payload_bytes_max: int) -> list[RunningAttempt]:
-        """Lend up to `count` of the oldest tasks. Stops at one that is overdue, large or not its own."""
+        """Hand out up to `count` of the oldest tasks, to be queued in a child process.
+
+        It stops at one that has waited too long, is large or needs another executor.
+        """
         oldest_ms = self._clock.monotonic_ms() - PREFETCH_WAIT_MS_MAX
         attempts: list[RunningAttempt] = []
         with self._lock:
@@ -123,13 +134,13 @@ class PrefetchBuffer:
         return attempts
 
     def start_lent(self, attempt: RunningAttempt, previous: RunningAttempt) -> None:
-        """Start a lent task's clock and pass it the slot of the attempt that ran before it."""
+        """Start a task that was queued in a child process, in the slot of the attempt that ran before it."""
         self._lent.remove(attempt)
         attempt.begin(self._clock.monotonic_ms())
         previous.successor = attempt
 
     def restore(self, attempts: list[RunningAttempt]) -> None:
-        """Put lent tasks back in order of arrival."""
+        """Put back, in order of arrival, tasks that were recalled from a child process."""
         self._lent.difference_update(attempts)
         with self._lock:
             self._waiting = deque(sorted([*attempts, *self._waiting], key=lambda attempt: attempt.started_ms))

@@ -38,7 +38,7 @@ PIPELINE_TASKS_MAX = TICKETS_MAX
 PIPELINE_PAYLOAD_BYTES_MAX = 16 * 1024
 """The largest payload that is sent ahead of its turn. A recall would waste the copy of a larger one."""
 STALL_S = 0.005
-"""How long a child may finish no task, up to twice over, before its queue is recalled."""
+"""The interval of the checks for a child that has finished no task, whose queued tasks are recalled."""
 START_FAILURES_MAX = 3
 """After this many consecutive startup failures, waiting tasks are requeued without using a retry."""
 START_PAUSE_S = 0.5
@@ -52,9 +52,11 @@ KILL_WAIT_MS = 200
 
 
 class ProcessExecutor:
-    """A pool of `size` children, and as many replacements. Attempts wait only while a child is starting.
+    """Runs handlers in a pool of `size` child processes, plus their replacements.
 
-    footprint: the largest that any child has reported.
+    Attempts wait only while a child is starting.
+
+    footprint: the largest memory and database use that any child has reported.
     """
 
     abandon_after_ms = int(UNWIND_S * 1000) + KILL_WAIT_MS
@@ -337,7 +339,9 @@ class ProcessExecutor:
         self._add_children()
 
     def _add_children(self) -> None:
-        """Start a replacement for each worn child, and a child for each waiting attempt or one spare."""
+        """Start a replacement for each child that is due for one, and a child per waiting attempt or one
+        spare.
+        """
         if self._is_closing:
             return
         kept = [child for child in self._children if child.index < self.size]

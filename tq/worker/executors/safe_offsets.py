@@ -19,12 +19,15 @@ from typing import Any, NamedTuple
 
 CODE_OBJECTS_MAX = 32
 CODE_BYTES_MAX = 32_768
-"""The longest function that is examined. A longer one would stall the main loop."""
+"""The longest bytecode that is searched for a safe place to stop. A longer one would stall the main loop."""
 
 _CHECKS = frozenset({"CALL", "CALL_KW", "CALL_FUNCTION_EX", "JUMP_BACKWARD"})
 _EXITS = frozenset({"RETURN_VALUE", "RETURN_CONST", "YIELD_VALUE", "RAISE_VARARGS", "RERAISE"})
 _BEYOND_HANDLER = ("tq.worker.", "asyncio.")
-"""The packages whose frames may outlive the attempt, so that a stop point there could hit another task."""
+"""The packages in which Stopped is never raised at a chosen instruction.
+
+Their frames may outlive the attempt, so it could hit another task.
+"""
 _BRANCH_PARTS = ("POP_JUMP_IF", "NOT_TAKEN", "EXTENDED_ARG")
 
 
@@ -69,7 +72,7 @@ class _Function:
         return not self._first_reached(self._index_of(position), _CHECKS)
 
     def safe_offsets(self, position: int) -> Iterator[int]:
-        """Yield a replacement for each harmful check that can be the next one."""
+        """Yield a safe offset for each harmful place at which the thread may next receive an exception."""
         current = self._index_of(position)
         checks = self._first_reached(current, _CHECKS)
         if self._is_loop_jump(current):

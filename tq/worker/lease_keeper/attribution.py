@@ -12,7 +12,7 @@ from tq.worker.diagnostics.stacks import format_stack
 
 
 class Snapshot(NamedTuple):
-    """A worker at one moment.
+    """The stacks of a worker's threads at one moment, with what is needed to match them to tasks.
 
     task_ids: by thread identifier, for the threads that run one task at a time.
     handlers: the file, function name and task type of each handler.
@@ -102,7 +102,7 @@ def blame(
 def _crashed(task: Delivery, suspects: int, *paragraphs: str) -> SettleItem:
     """Return the result of a task that may have crashed the worker.
 
-    A last attempt that had to start beside other suspects must not be its last (`machine.isolation`).
+    If an isolated task was one of several suspects, this is not counted as its crash (`machine.isolation`).
     """
     cause = Cause.LEASE_LOST if suspects > 1 and task.is_isolated else Cause.CRASH
     return SettleItem(task.task_id, task.token, cause, error="\n\n".join(filter(None, paragraphs)))

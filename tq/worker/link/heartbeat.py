@@ -22,7 +22,7 @@ PROGRESS_SECONDS = 0.2
 EXTEND_RETRY_S = 0.5
 """The pause before a failed Extend is resent."""
 PROGRESS_KEPT_MAX = CAPACITY_MAX
-"""The most progress reports that are kept. Nothing else discards those of abandoned handlers."""
+"""The most progress reports that are kept. It bounds those of abandoned handlers, which nothing discards."""
 
 
 class _Report(NamedTuple):
@@ -35,7 +35,7 @@ class _Report(NamedTuple):
 class HeartbeatSender:
     """Sends a worker's heartbeats, with its tasks' progress and lease extensions.
 
-    The handlers' methods are thread-safe; the rest run on the main loop.
+    The methods that handlers call are thread-safe; the rest run on the main loop.
     """
 
     def __init__(
@@ -52,7 +52,7 @@ class HeartbeatSender:
         """The progress that was sent, kept for the next leader because it is not replicated."""
         self._is_progress_due = False
         self._deadlines: dict[LeaseKey, int] = {}
-        """The extensions that the broker has not confirmed."""
+        """The new deadline of each lease whose extension the broker has not confirmed."""
         self._extending: asyncio.Future[Reply] | None = None
         """The one Extend in flight. Extensions that are requested meanwhile share the next."""
         self._process = psutil.Process(os.getpid())

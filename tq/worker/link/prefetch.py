@@ -16,25 +16,31 @@ ROUND_TRIPS = 3
 A result waits for the Settle in flight and then for its own. The third lets the limit grow.
 """
 BUFFERED_S_MAX = 0.045
-"""The most work to hold beyond one round trip. Below PREFETCH_WAIT_MS_MAX, so that returns are rare."""
+"""The most work to prefetch beyond one round trip, in seconds.
+
+It is below PREFETCH_WAIT_MS_MAX, so that tasks are rarely given back.
+"""
 RUN_MS_MAX = 100
 """The longest average run time of tasks that are prefetched. Longer ones gain too little."""
 SAMPLE_S_MIN = 0.025
 SAMPLE_ROUND_TRIPS = 2
-"""The length of a sample, in commit round trips.
+"""How many commit round trips one measurement of the worker's throughput lasts.
 
 Tasks arrive in one burst per round trip, so a sample ends on a commit and spans a whole cycle.
 """
 IDLE_SAMPLES = 3
-"""A sample without a commit ends after this many times its usual length."""
+"""After how many times its usual length a throughput measurement ends, if no commit has ended it."""
 CHANGE_MIN = 0.1
-"""The smallest change of the limit that is sent, as a fraction. Every change is a log command."""
+"""The smallest relative change of the prefetch limit that is sent. Every change is a log command."""
 HOLD_BACK_COUNT_MAX = 32
-"""The most results that are held back for one Settle. A crash of the worker repeats their tasks."""
+"""The most results that are delayed to share one Settle. A crash of the worker repeats their tasks."""
 HOLD_BACK_PAUSE_S = 1.0
-"""How long after an urgent task no result is held back, so that the next one meets a short buffer."""
+"""How long after an urgent task results are not delayed, so that the next one finds a short buffer."""
 HOLD_BACK_SAMPLE_S = 0.1
-"""The sample while results are held back. It spans several Settles, so the limit seldom needs a commit."""
+"""How long a throughput measurement lasts while results are delayed to share commits.
+
+It spans several Settles, so the prefetch limit seldom needs a commit.
+"""
 REFRESH_S = 1.0
 """How often the limit is resent, because the broker resets it when it cannot deliver in time."""
 UNSUPPORTED_RETRY_S = 60.0
@@ -49,7 +55,7 @@ def prefetch_for(tasks_per_s: float, run_ms: float, latency_s: float) -> int:
 
 
 def hold_back_count_for(tasks_per_s: float, run_ms: float, latency_s: float) -> int:
-    """Return how many results to hold back: as many tasks as fit in the buffer beside `prefetch_for`."""
+    """Return how many results to delay for one Settle: as many as can be prefetched beyond `prefetch_for`."""
     spare_s = BUFFERED_S_MAX - (ROUND_TRIPS - 1) * latency_s
     if run_ms > RUN_MS_MAX or spare_s <= 0:
         return 0
@@ -75,9 +81,12 @@ class PrefetchController:
         self._requeue = requeue
         self._limit_max = limit_max
         self.limit = 0
-        """The limit last sent to the broker."""
+        """The prefetch limit that was last sent to the broker."""
         self.hold_back_count = 0
-        """How many results to hold back. The limit includes as many tasks, since each keeps its lease."""
+        """How many results to delay for one Settle.
+
+        `limit` includes as many tasks, since each keeps its lease.
+        """
         self._may_hold_back = False
         self._hold_back_after_s = 0.0
         self.returned = 0
@@ -92,7 +101,7 @@ class PrefetchController:
         self._run_ms = 0
         self._has_backlog = False
         self._unsent: list[Prefetch] = []
-        """Reports made without a connection, at most two for each lease."""
+        """The Prefetch requests that wait for a connection, at most two for each lease."""
 
     def forget_unsent(self) -> None:
         """Drop the unsent reports, which the leases listed in a registration replace."""

@@ -31,7 +31,7 @@ SETTLE_WAIT_S = 30.0
 BYTES_PER_S_MIN = 4 * 1024
 """The slowest upload that a broker accepts. The timeout grows by the batch's transfer time at this rate."""
 HOLD_BACK_S_MAX = 0.025
-"""The longest time that a result is held back for others to join it."""
+"""The longest that a result is delayed so that others can share its Settle."""
 
 LeaseKey = tuple[bytes, int]
 """A lease's task id and token."""
@@ -76,9 +76,9 @@ class ResultSender:
         self._in_flight: list[SettleItem] = []
         self._flush_due = False
         self._held_back = 0
-        """How many of the waiting results are held back. A Settle is due once there are others."""
+        """How many of the waiting results may be delayed. A Settle is due as soon as there are others."""
         self.room = 0
-        """How many more results would complete those held back, or 0. Any thread may read it."""
+        """How many more delayed results would fill the next Settle, or 0. Any thread may read it."""
         self._hold_back_timer: asyncio.TimerHandle | None = None
         self._failures = 0
         self._send_singly = 0
@@ -123,7 +123,7 @@ class ResultSender:
             self._hold_back_timer = self._loop.call_later(HOLD_BACK_S_MAX, self.send_held_back)
 
     def send_held_back(self) -> None:
-        """Send the results that are held back, without waiting for more."""
+        """Send the delayed results now, without waiting for more."""
         if self._held_back:
             self._stop_holding_back()
             self._flush_soon()

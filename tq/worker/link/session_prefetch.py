@@ -11,11 +11,14 @@ from tq.messages import Delivery, Prefetch, Reply
 from tq.worker.link.result_sender import LeaseKey, Requester
 
 START_SECONDS = 0.25
-"""How long a task that was sent for a free slot may take to start. Longer than the broker's isolation."""
+"""How long a task that was sent for a free slot may take to start, before it is reported as waiting.
+
+It is longer than the time for which the broker isolates a suspect task.
+"""
 REFRESH_SECONDS = 1.0
 """How often the limit is resent while tasks arrive, because the broker resets it on a slow connection."""
 CONFIRM_SECONDS, CONFIRM_POLL_SECONDS = 1.0, 0.001
-"""How long the start of a delayed task waits for the broker, and how often it looks."""
+"""How long `mark_started` waits for the broker to confirm a delayed task's start, and how often it polls."""
 
 
 class SessionPrefetch:
@@ -34,19 +37,24 @@ class SessionPrefetch:
         self._slots = self._prefetch = self._capacity = 0
         self._starts: deque[LeaseKey] = deque()
         self._due_s: dict[LeaseKey, float] = {}
-        """Unstarted tasks that the broker counts as started, and when to correct that."""
+        """The unstarted tasks that the broker counts as started, each with the time at which to correct
+        that.
+        """
         self._prefetched: set[LeaseKey] = set()
-        """Unstarted tasks that the broker knows as such."""
+        """The unstarted tasks that the broker knows to be unstarted."""
         self._delayed: set[LeaseKey] = set()
-        """The prefetched tasks that were sent for a free slot."""
+        """The tasks that were sent for a free slot, but that the framework has kept waiting."""
         self._confirming: set[LeaseKey] = set()
-        """Delayed tasks whose start the broker has yet to confirm."""
+        """The tasks that were kept waiting and have started, until the broker has confirmed that."""
         self._is_reporting = False
         self._sent_s = 0.0
         self._timer: asyncio.TimerHandle | None = None
 
     def resize(self, slots: int, prefetch: int) -> None:
-        """Lower one of the capacity and the limit before raising the other, so that their sum holds."""
+        """Set the slots and the prefetch limit.
+
+        One is lowered before the other is raised, to bound their sum.
+        """
         before = self._capacity, self._limit
         self._slots, self._prefetch = slots, prefetch
         self._capacity = slots + min(len(self._delayed), prefetch) if slots else 0

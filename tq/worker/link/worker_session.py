@@ -15,7 +15,7 @@ from tq.worker.results import DONE, AttemptResult
 
 
 class Load(NamedTuple):
-    """What a heartbeat says about a session."""
+    """The load that a session's heartbeat reports to the broker."""
 
     running: int
     needs_slots: bool = False
@@ -53,14 +53,14 @@ class LeaseHolder(Protocol):
 
 
 class SessionEvents(Protocol):
-    """What concerns the worker as a whole."""
+    """Receives the events of any session that concern the worker as a whole."""
 
     def on_session_open(self, session: WorkerSession) -> None:
         """The session has registered, or registered again."""
         ...
 
     def on_received(self, session: WorkerSession, deliveries: Sequence[Delivery]) -> None:
-        """The session's holder has been given these tasks."""
+        """The session has received these tasks, and passed them to its `LeaseHolder`."""
         ...
 
     def on_settled(self) -> None:
@@ -104,8 +104,8 @@ class WorkerSession:
     ) -> None:
         """Prepare a session.
 
-        are_short: whether these tasks are known to end soon. Only their results are held back. collect: see
-        `ResultSender`.
+        are_short: whether these tasks are known to end soon. Only their results are delayed to share a
+        commit. collect: see `ResultSender`.
         """
         self._are_short = are_short
         self._context = context

@@ -23,9 +23,9 @@ log = get_logger("worker")
 SNAPSHOT_BYTES_MAX = 4 * 1024**2
 INTERVAL_S_MIN = 1.0
 PAUSE_FACTOR = 50
-"""The pause after a snapshot is at least this many times as long as it took."""
+"""The pause after collecting the application's metrics, as a multiple of the time that it took."""
 COLLECT_WAIT_S = 2.0
-"""After this long, the previous snapshot stands in for one that a collector holds up."""
+"""How long a scrape waits for the application's collectors, before it uses the previous snapshot."""
 PROCESS_LABEL = "tq_process"
 _SUMMED_TYPES = ("counter", "histogram", "summary")
 

@@ -14,7 +14,7 @@ from tq.worker.diagnostics.command_output import note_own_streams
 from tq.worker.diagnostics.task_logs import COPIED_TO, finish_logs, keep_text, record_unfinished
 
 PARTIAL_LINES_MAX = 10_000
-"""The most attempts with an unfinished line.
+"""The most attempts whose unfinished line of output is buffered.
 
 Beyond that, output is logged without waiting for the newline.
 """
@@ -77,7 +77,10 @@ def _log_partial_line(context: RunningTask) -> None:
 
 
 class _ApplicationHandler(logs.StandardLogHandler):
-    """Adds `extra` and the running task to each record, unless the application already prints it."""
+    """Writes the application's log records to the worker's log, with their `extra` and the running task.
+
+    It skips the records that the application prints itself.
+    """
 
     def emit(self, record: logging.LogRecord) -> None:
         is_copy = record.name == COPIED_TO.get()
@@ -131,7 +134,7 @@ class _TaskStdout:
 
 
 def _log_output(context: RunningTask, line: str) -> None:
-    """Log at any configured level, and split long lines, so that no printed text is lost."""
+    """Log a line that a task has printed, whatever the log level. A long one is split, so nothing is lost."""
     logger, fields = logs.get_logger("task"), _task_fields(context) | log_fields(context.delivery.metadata)
     for start in range(0, len(line), logs.TEXT_CHARS_MAX):
         logger.emit("info", "task_output", line[start : start + logs.TEXT_CHARS_MAX], fields)

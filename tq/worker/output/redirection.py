@@ -1,4 +1,4 @@
-"""Sends what a process prints to a logger of the application, beside the worker's own capture of it."""
+"""Sends what a process prints to a logger of the application, in addition to the worker's own capture."""
 
 import logging
 import sys

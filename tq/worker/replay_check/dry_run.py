@@ -80,7 +80,10 @@ def check_history_sync(
 
 
 def _conclude(context: _DryContext, result: AttemptResult, on_remarks: OnRemarks | None) -> str:
-    """Return the first mismatch. Once a step has been skipped, the last one may only follow from that."""
+    """Return the replay's first reason for parking, or an empty string, and pass on its remarks.
+
+    Once a step has been skipped, later reasons may only follow from that.
+    """
     last = _mismatch(result)
     if context.steps is None:
         return last
@@ -122,7 +125,9 @@ class _DryContext(RunningTask):
 
 
 class _SilentLogger(TaskLogger):
-    """The warnings of a replay would repeat for each task, and say less than the report."""
+    """A logger that drops a replay's warnings, which would repeat for each task and say less than the
+    report.
+    """
 
     first_warning = ""
 
@@ -144,7 +149,7 @@ class _OfflineConnection:
 
 
 class _Client:
-    """Accepts what a replay saves on its way, such as a late compensation, and keeps none of it."""
+    """A stand-in client for a replay check, which accepts what the replay saves and keeps none of it."""
 
     def __init__(self, history: History) -> None:
         self.has_refused = False

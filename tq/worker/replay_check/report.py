@@ -19,7 +19,10 @@ _VARIABLE = re.compile(r"[0-9a-f]{8}-[0-9a-f-]{27}|\d+")
 
 @dataclass
 class _Cause:
-    """One difference in the code. is_named_alike: its step has the same name in every task and turn."""
+    """One reason for which the checked code would park tasks.
+
+    is_named_alike: its step has the same name in every task and loop iteration.
+    """
 
     first: Listed
     count: int = 0
@@ -28,7 +31,7 @@ class _Cause:
 
     @property
     def text(self) -> str:
-        """The reason, with a declaration that fits every task."""
+        """The reason to print, with a `ctx.renamed` call that fits every affected task."""
         reason, _, subject, earlier = self.first
         if self.is_named_alike:
             return reason
@@ -82,7 +85,7 @@ class Report:
         )
 
     def note_early_stop(self, task: Delivery, step: str) -> None:
-        """Count a task that `add` has got without a mismatch apart from those that fit."""
+        """Count separately a task whose check found no mismatch, but stopped before its last saved step."""
         self._stopped_early[task.task_type] += 1
         self._first_early_stop.setdefault(
             task.task_type,

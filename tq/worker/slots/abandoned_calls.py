@@ -8,7 +8,7 @@ from tq.worker.subprocesses.tracking import pool_calls_of
 
 
 class AbandonedCalls:
-    """Counts abandoned handlers, and the calls in thread pools that have had as long to end.
+    """Counts the abandoned handlers, and the calls that stopped attempts have left running in thread pools.
 
     A handler with such calls adds nothing to their number, because it is usually waiting for one of them.
     """
@@ -26,7 +26,10 @@ class AbandonedCalls:
         self._stopped.append(stopped)
 
     def count(self, now_ms: int) -> int:
-        """Call regularly, since this also forgets the attempts that have nothing left running."""
+        """Return how many abandoned calls still run.
+
+        Call regularly, since this also forgets the ended ones.
+        """
         self._stopped = [
             each for each in self._stopped if each in self._handlers or pool_calls_of(each.context)
         ]

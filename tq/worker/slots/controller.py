@@ -18,27 +18,27 @@ from tq.worker.worker_options import SLOTS_MIN
 
 SAMPLE_TURNOVERS = 2
 SAMPLE_S_MIN, SAMPLE_TASKS_MIN = 0.25, 64
-"""The least duration and size of a sample.
+"""The least duration and number of tasks of one throughput measurement.
 
 With exponential run times, about 1 % of such samples are off by SLOWDOWN_MAX.
 """
 QUICK_SAMPLE_S_MIN, QUICK_SAMPLE_TASKS_MIN, QUICK_SLOWDOWN_MAX = 0.05, 16, 1.25
-"""A smaller sample is enough to go on growing, if the tasks are hardly slower."""
+"""The smaller measurement that suffices to keep adding slots, and the slowdown up to which it does."""
 BUSY_SHARE_MIN = 0.6
-"""The share of the slots that must be busy for growth.
+"""The share of the slots that must be busy before more are added.
 
 Slots also stand empty while a result commits, so a backlog does not keep all of them busy.
 """
 RUN_S_MIN = 0.002
 """The least run time at which slots are added. Prefetch serves shorter tasks better."""
 SLOWDOWN_MAX = 1.5
-"""The most that twice the slots may slow each task. It equals a third more throughput."""
+"""How many times slower each task may get when the slots double. It equals a third more throughput."""
 LONG_RUN_S = 0.2
 """Tasks count as long from this run time, and their slots double this often."""
 RAMP_SLOTS_MAX = 128
-"""The most slots that are reached without measured throughput."""
+"""The most slots that long tasks can get on idle CPU alone, before their throughput is measured."""
 RAMP_SLOTS_PER_TIMEOUT_S = 4 / 3
-"""The most slots of a ramp, per second of the tasks' timeout.
+"""The most slots that long tasks can get before throughput is measured, per second of their timeout.
 
 If only four such tasks can end per second, the last one of a ramp waits for a third of its timeout.
 """
@@ -51,11 +51,14 @@ IDLE_S = 10.0
 MEMORY_PAUSE_S = 1.0
 """The time between reductions for lack of memory."""
 FAILURE_PAUSE_S = 5.0
-"""The wait after failures that no growth caused. They are usually an outage."""
+"""How long no slots are added after failures that added slots did not cause. They are usually an outage."""
 STEADY_SAMPLES = 4
-"""Slots that are unchanged for as many tasks as this many samples need are steady, even if few are in use."""
+"""After how many measurements' worth of tasks an unchanged number of slots counts as harmless.
+
+That holds even if few of them are in use.
+"""
 SHRINK_PAUSE_SAMPLES = 30
-"""The wait after fewer slots proved slower, which bounds the cost of such trials to about 5 %."""
+"""How many measurements to wait after fewer slots proved slower, so that such trials cost about 5 %."""
 
 
 class Usage(NamedTuple):
@@ -74,7 +77,7 @@ class Usage(NamedTuple):
 
 
 class Environment(Protocol):
-    """What the controller asks only when it needs to know, because the answers are costly."""
+    """The facts about the worker that `SlotController` asks for only when needed, since they are costly."""
 
     def has_room_to_grow(self) -> bool:
         """Whether there is CPU time and memory for twice the tasks."""
@@ -103,7 +106,7 @@ class Barrier:
 
     def __init__(self, wait_s_min: float, wait_s_max: float) -> None:
         self.slots = 0
-        """The number of slots at which the barrier stands, or 0 if there is none."""
+        """The number of slots that did harm, or 0 if none is known."""
         self.until_s = 0.0
         self._wait_s = self._wait_s_min = wait_s_min
         self._wait_s_max = wait_s_max
@@ -142,7 +145,7 @@ class FailureRate:
 
 @dataclass
 class _Ramp:
-    """Growth that no throughput has confirmed yet.
+    """A rapid increase of the slots for long tasks, which no measured throughput has confirmed yet.
 
     first_run_s: the run time of the tasks that began before it, once all of them have ended.
     """
@@ -167,32 +170,43 @@ class SlotController:
         self._slower, self._failing = Barrier(2, 60), Barrier(30, 600)
         self._failures = FailureRate()
         self._alarm_share = 1.0
-        """The share of failures at the last retreat. If it stays that high, the slots were not the cause."""
+        """The share of tasks that failed when slots were last removed.
+
+        If it stays that high, they were no cause.
+        """
         self._usage = self._window_start = usage
         self._changed_s = self._peak_since_s = usage.seconds
         self._peak = 0
         self._is_settling = False
-        """The slots have changed, and have not turned over since."""
+        """Whether the number of slots has changed so recently that tasks from before still distort
+        measurements.
+        """
         self._slots_before = 0
-        """The number of slots before the trial in progress, or 0."""
+        """The number of slots before the change that is being tried, or 0 if none is."""
         self._task_s = 0.0
-        """The time per task that a trial or slowdown is compared with, or 0 until it is known."""
+        """The baseline time per task, with which a change of slots is compared, or 0 until it is known."""
         self._doubted_s = 0.0
-        """The time per task in the last sample, if that was too slow."""
+        """The time per task in the last measurement, if that was slower than allowed."""
         self._shrink_after_s = 0.0
         self._ramp_start: Usage | None = usage
-        """From when ended tasks count against a ramp. None after one, until a sample has been accepted."""
+        """The totals from which a rapid increase of slots counts ended tasks.
+
+        It is None after such an increase, until a measurement has been accepted.
+        """
         self._ramp: _Ramp | None = None
         self._steady = self.slots
         """The most running tasks that are known to do no harm."""
         self._above_steady_s = -inf
-        """When more than that last ran."""
+        """When more tasks last ran than the number that is known to do no harm."""
         self._ended_at_change = usage.ended
         self._is_outage = False
-        """Most tasks failed in the last accepted sample, so further failures say nothing about growth."""
+        """Whether most tasks failed in the last accepted measurement, so that failures say nothing about
+        slots.
+        """
 
     def is_growth_suspect(self, started_s: float, running: int) -> bool:
-        """Whether an attempt that fails now ran during growth that is unconfirmed, or was taken back.
+        """Whether a failed attempt ran with added slots that are not yet known to be harmless, or were
+        removed.
 
         `running` includes the attempt.
         """
@@ -224,7 +238,7 @@ class SlotController:
         self._give_up_unused(running)
 
     def _postpone_trial(self) -> None:
-        """Count the last change as made now. The window stays, so that failures still end the trial."""
+        """Restart the trial of the last change of slots from now. Failures so far still count against it."""
         self._is_settling = True
         self._changed_s, self._ended_at_change = self._usage.seconds, self._usage.ended
         if self._ramp is not None:
@@ -312,7 +326,10 @@ class SlotController:
             self._try(self.slots // 2, task_s)
 
     def _next_slots(self) -> int:
-        """Return the number of slots to try, or 0. A step towards failures is small: it costs retries."""
+        """Return the number of slots to try next, or 0. Near one that caused failures, the step is small.
+
+        Such failures cost retries.
+        """
         now_s, slots = self._usage.seconds, min(2 * self.slots, self.ceiling)
         if self._failing.is_reached(slots):
             if now_s < self._failing.until_s:
@@ -357,7 +374,7 @@ class SlotController:
         return True
 
     def _undo_ramp(self, running: int) -> bool:
-        """Go back if far fewer tasks end than the ramp started. Return whether it did.
+        """Remove rapidly added slots if far fewer tasks end than were started. Return whether it did.
 
         Such tasks are queued for something, such as a pool. Samples would take minutes to show that.
         """

@@ -19,7 +19,7 @@ from tq.worker.results import ERROR, RELEASED, TIMEOUT, AttemptResult, truncate_
 
 FORGIVEN_MAX = 3
 DELAY_MS = 1_000
-"""The least delay of a task whose failure is forgiven.
+"""The least delay of a task that is requeued because added slots may have caused its failure.
 
 It doubles each time. Without it, one task would take every refusal.
 """
@@ -27,7 +27,10 @@ _REASON = "it failed while its worker was trying more slots; this uses no retry"
 
 
 def forgive(attempt: RunningAttempt, result: AttemptResult) -> AttemptResult | None:
-    """Return the result to settle in place of a failure for which growth is suspected, or None to keep it."""
+    """Return a requeue that uses no retry, for a failure that added slots may have caused.
+
+    Returns None if the failure must stand.
+    """
     if result.cause not in (ERROR, TIMEOUT) or result.pause or attempt.context.expects_dead_letter:
         return None
     items = unpack_batch(attempt.delivery.payload) if attempt.definition.batch is not None else None

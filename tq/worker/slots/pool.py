@@ -32,13 +32,18 @@ class SlotPool:
         self.limit = CAPACITY_MAX
         self.running = self.ended = self.failed = self.reduced_ms = 0
         self.busy_ms = 0
-        """The times at which slots were freed, minus those at which they were taken."""
+        """The sum of the times at which slots were freed, minus those at which they were taken.
+
+        Adding the present time for each slot in use gives the total busy time.
+        """
         self.waiting: deque[RunningAttempt] = deque()
         self.has_returned_tasks = False
 
     @property
     def is_overloaded(self) -> bool:
-        """Whether the next free slot is not for a prefetched task."""
+        """Whether the executor has more work than slots, so that its next free slot is not for a prefetched
+        task.
+        """
         return bool(self.waiting) or self.has_returned_tasks or self.running > self.limit
 
     def clear(self) -> list[RunningAttempt]:

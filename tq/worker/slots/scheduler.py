@@ -30,7 +30,7 @@ POOL_WAIT_MS_MAX = LEASE_SLACK_MS // 2
 
 class Suspendable(Protocol):
     def suspend(self) -> None:
-        """Return the work that waits, and take no more."""
+        """Give the waiting tasks back to the broker, and take no more until `resume`."""
         ...
 
     def resume(self) -> None:
@@ -39,7 +39,7 @@ class Suspendable(Protocol):
 
 
 class SlotConsumer(Suspendable, Protocol):
-    """A session that needs slots. It calls `SlotScheduler.schedule` whenever work becomes due."""
+    """A session whose tasks need slots. It calls `SlotScheduler.schedule` whenever work becomes due."""
 
     def waited_ms(self, now_ms: int) -> Mapping[str, int]:
         """Return, for each executor that the consumer waits for, how long its oldest work has waited."""
@@ -68,14 +68,16 @@ class SlotScheduler:
         self._start_attempt = start
         self._is_paused = False
         self._contended: set[str] = set()
-        """The executors whose free slots only `schedule` may fill. It derives them from the other state."""
+        """The executors whose free slots only `schedule` may fill, because other work waits for them."""
         self.pools: Mapping[str, SlotPool] = {executor: SlotPool() for executor in EXECUTORS}
         self.buffer = PrefetchBuffer(clock, self._contended)
         self._tasks = _OrdinaryTasks(self.pools, self.buffer, tasks)
         self._turns: list[SlotConsumer] = [self._tasks]
-        """The consumers in turn. The one that was served longest ago comes first."""
+        """The sessions that need slots, in turn. The one that was served longest ago comes first."""
         self._suspended: dict[SlotConsumer, list[str]] = {}
-        """The suspended consumers, with the executors that each was waiting for."""
+        """The sessions that gave their tasks back after too long a wait, with the executors that each
+        needed.
+        """
         self._resuming: SlotConsumer | None = None
         self._batches: set[RunningAttempt] = set()
         self.last_run_ms: dict[str, int] = {}
@@ -88,7 +90,7 @@ class SlotScheduler:
 
     @property
     def running_tasks(self) -> int:
-        """The number of slots that ordinary tasks use."""
+        """The number of slots that tasks other than batches use."""
         return self.running - len(self._batches)
 
     def busy_s(self) -> float:
@@ -149,7 +151,7 @@ class SlotScheduler:
     # Attempts that end
 
     def release(self, attempt: RunningAttempt, took_ms: int) -> None:
-        """Free the attempt's slot, unless its successor has it. Call `refill` next."""
+        """Free an attempt's slot, unless it has passed to the next prefetched task. Call `refill` next."""
         pool = self.pools[attempt.definition.lane]
         pool.ended += 1
         self.last_run_ms[attempt.delivery.task_type] = took_ms
@@ -161,9 +163,9 @@ class SlotScheduler:
             self._batches.discard(attempt)
 
     def count_failure(self, attempt: RunningAttempt) -> bool:
-        """Count a failed attempt against its executor's limit.
+        """Count a failed attempt for automatic concurrency, and return whether it was counted.
 
-        False if it began before that was last lowered.
+        It is not if it began before its executor's slots were last reduced.
         """
         pool = self.pools[attempt.definition.lane]
         is_counted = attempt.started_ms > pool.reduced_ms
@@ -197,7 +199,7 @@ class SlotScheduler:
         self.schedule()
 
     def suspend_overdue(self) -> None:
-        """Suspend the sessions whose work has waited too long for a slot. Call periodically."""
+        """Make the sessions whose tasks have waited too long for a slot give them back. Call periodically."""
         now_ms = self._clock.monotonic_ms()
         for consumer in self._turns:
             if consumer is self._tasks and not (self._batches or self._has_waiting_batch(now_ms)):
@@ -210,7 +212,9 @@ class SlotScheduler:
         self.schedule()
 
     def on_resumed(self) -> None:
-        """The resumed session has its work back, and goes first."""
+        """Serve first the session that has just resumed, now that the broker has delivered its tasks
+        again.
+        """
         self._turns.sort(key=lambda each: each is not self._resuming)
         self._resuming = None
         self.schedule()

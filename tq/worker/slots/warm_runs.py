@@ -21,15 +21,21 @@ from tq.worker.slots.scheduler import SlotScheduler
 
 WARM_EXECUTORS = ("async", "thread")
 RENEWAL_MS = 300_000
-"""One extension of a lease covers all the waits that begin within this time."""
+"""How much extra time a warm run's lease is extended by, so that one extension covers many waits."""
 DETECTION_HEARTBEATS, DETECTION_SLACK_MS = 3, 60_000
-"""Bound the time in which the broker notices a lost worker, even after an election in a large fleet."""
+"""The heartbeats, plus milliseconds, within which the broker notices a lost worker.
+
+That holds even after an election in a large fleet.
+"""
 LEAVING_MS_MAX = 1_000
-"""How long a run that gives way may take to end, as in a slow `finally` block, before another does too."""
+"""How long a warm run may take to give up its slot, as in a slow `finally`, before another must too."""
 OVERDUE_MS = 1_000
-"""How long after its duration a hold is ended, because a new leader counts from the resent request."""
+"""How long past its duration the worker ends a warm wait itself.
+
+A new leader would count the duration again from the resent request.
+"""
 RESUME_MS, REPLAYED_STEPS_PER_MS = 10, 20
-"""Estimate how long a replay takes a slot."""
+"""The estimated cost of a replay: a fixed time, and how many steps it replays per millisecond."""
 
 
 class WarmRuns:
@@ -39,9 +45,14 @@ class WarmRuns:
         self, loop: asyncio.AbstractEventLoop, clock: Clock, scheduler: SlotScheduler, session: WorkerSession
     ) -> None:
         self.holds: dict[WarmRun, HoldWait] = {}
-        """The holds in progress, oldest first. The handlers add and remove them."""
+        """The `HoldWait` request of each run that is in a warm wait, oldest first.
+
+        Handlers add and remove them.
+        """
         self.leaving: dict[WarmRun, int] = {}
-        """When each run was told to give way, until it has ended or has got its outcome after all."""
+        """When each warm run was told to give up its slot, until it has ended or got its outcome after
+        all.
+        """
         self.loop = loop
         self.session = session
         self._clock = clock
@@ -68,7 +79,10 @@ class WarmRuns:
         return self._scheduler.has_spare_slot(executor, [run.executor for run in list(self.leaving)])
 
     def may_linger(self, run: WarmRun) -> bool:
-        """Whether a slot that the run's children could use is left to tasks that do not wait. Thread-safe."""
+        """Whether a run that waits for children may stay warm in the last slot, as other tasks still run.
+
+        Thread-safe.
+        """
         if self._is_closed:
             return False
         executors = [each.executor for each in {*list(self.holds), run}]
@@ -76,7 +90,7 @@ class WarmRuns:
         return len(executors) < self._scheduler.running and executors.count(run.executor) < pool.limit
 
     def make_room(self) -> None:
-        """Let a warm run give way if necessary, because a slot has been taken."""
+        """End warm waits, oldest first, until each executor has a spare slot again."""
         full = [executor for executor in WARM_EXECUTORS if not self.may_keep(executor)]
         for run in list(self.holds) if full else ():
             if run.executor not in full or run.is_hold_ending:
@@ -107,7 +121,10 @@ class WarmRuns:
             self.session.send(hold._replace(wait_ms=0))
 
     def sweep(self, now_ms: int) -> None:
-        """Repeat the requests that end holds, because they use another connection and can arrive first."""
+        """End the overdue warm waits, and repeat the requests that end others.
+
+        Those requests use another connection, and can arrive before the wait's own.
+        """
         for run, since_ms in self.leaving.copy().items():
             if now_ms - since_ms > LEAVING_MS_MAX:
                 self.leaving.pop(run, None)
@@ -124,7 +141,7 @@ class WarmRuns:
 
 
 class WarmRun:
-    """Implements `Warmth` for one attempt."""
+    """Lets one attempt keep its slot through its waits. Implements `Warmth`."""
 
     has_real_clock = True
 
@@ -140,7 +157,7 @@ class WarmRun:
         self.waited_ms = 0
         """The total duration of this run's finished warm waits."""
         self.ending_hold: HoldWait | None = None
-        """The latest hold that the broker was asked to end."""
+        """The `HoldWait` of the latest warm wait that the broker was asked to end."""
         self._runs = runs
         self._context = context
         self._timeout_ms = 0

@@ -33,7 +33,7 @@ class _Watch:
     """The state of recording, which is process-wide like `subprocess` itself."""
 
     pid = 0
-    """The process that records. One that a task has forked runs no attempt."""
+    """The id of the process that records subprocesses. One that a task has forked runs no attempt."""
 
 
 def watch_commands() -> None:
@@ -52,7 +52,7 @@ def watch_commands() -> None:
 
 
 def _owner() -> Owner | None:
-    """Return the attempt to which a command belongs that starts now."""
+    """Return the attempt, and its steps, to which a subprocess belongs if it starts now."""
     if (context := RUNNING.get(None)) is not None:
         owner: Owner | None = Owner(context, () if context.steps is None else context.steps.enclosing())
     else:

@@ -18,7 +18,7 @@ EXIT_WAIT_S = 2.0
 """How long a worker that exits waits until the signals have been sent."""
 
 _endings: dict[threading.Thread, threading.Event] = {}
-"""The threads at work, each with the event that cuts its grace short."""
+"""The threads that are ending processes, each with the event that makes it send SIGKILL early."""
 
 
 def end_process_trees(find_roots: Callable[[], list[int]], grace_s: float = GRACE_S) -> None:

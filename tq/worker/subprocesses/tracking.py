@@ -40,13 +40,16 @@ if TYPE_CHECKING:
 log = get_logger("worker")
 
 FAILED_KEPT_MAX = 16
-"""Per attempt, how many failed commands are remembered."""
+"""How many failed subprocesses are remembered for each attempt."""
 DEADLINE_MARGIN_S = 0.2
-"""How long before the attempt's deadline the wait for a verdict ends, so that an error stays an error."""
+"""How long before its timeout an attempt stops waiting to learn if a stop signal killed its subprocess.
+
+An error then stays an error, and does not become a timeout.
+"""
 
 
 class Owner(NamedTuple):
-    """An attempt, and the steps whose functions the code is in."""
+    """The attempt that has started a subprocess, and the steps that it was in."""
 
     context: RunningTask
     steps: Sequence[Key]
@@ -88,13 +91,16 @@ class Command:
         return bool(self.return_code) and not self.is_signalled_by_task
 
     def has_succeeded(self) -> bool:
-        """Whether the command has exited with 0 or at the task's wish, even if nothing has waited for it."""
+        """Whether the subprocess has exited with 0 or at the task's wish, even if nothing has waited for
+        it.
+        """
         if self.return_code is not None or self.is_signalled_by_task:
             return not self.has_failed
         return host.have_children_succeeded(self.find_pids())
 
     def stopped_by(self, context: RunningTask, used_at: float) -> int | None:
-        """Return the signal that has reached it and stops the worker, or 0. None while that is still open.
+        """Return the signal that stopped both this subprocess and the worker, 0 for none, or None if not
+        known yet.
 
         See `stop_casualties`. used_at: when the task was done with it, in case it has not been waited for.
         """
@@ -113,7 +119,9 @@ class Command:
             self.return_code = return_code
 
     def leave_if_shared(self) -> bool:
-        """Return whether the command is to keep running although its attempt is stopped."""
+        """Return whether the subprocess keeps running after its attempt's stop, since other tasks may use
+        it.
+        """
         self.is_left = True  # first, so that a concurrent `note_last_use` is not missed
         is_stdin_open = self.is_stdin_open
         may_be_shared = is_stdin_open is not None and is_stdin_open()
@@ -121,7 +129,10 @@ class Command:
         return may_be_shared
 
     def note_last_use(self) -> None:
-        """Note that no later task will use the command: its attempt waits for it, or has dropped it."""
+        """Note that no later task will use the subprocess, and kill it if it was only left running for them.
+
+        Call this when its attempt waits for it, or has dropped it.
+        """
         self.is_stdin_open = None
         if self.is_left:
             self.is_left = False
@@ -129,7 +140,7 @@ class Command:
                 _thread.start_new_thread(end_process_trees, (partial(_claim_pids, [self]),))
 
     def check_not_cut_short(self) -> None:
-        """Raise Stopped once in a task that has waited for a command which the worker has ended.
+        """Raise Stopped, once, in a task that has waited for a subprocess which the worker has killed.
 
         The task would otherwise go on with partial output, and might save that as the result of a step. One
         that is already unwinding is left alone.
@@ -148,12 +159,15 @@ _stopped: WeakSet[RunningTask] = WeakSet()
 
 
 def commands_of(context: RunningTask) -> list[Command]:
-    """Return the attempt's commands that may still run, and the last ones that have failed."""
+    """Return the attempt's subprocesses that may still run, and the last ones that have failed."""
     return _commands.get(context, []) if _commands else []
 
 
 def end_commands(context: RunningTask) -> None:
-    """Apply the module's rules to a stopped attempt, in the background. Only the first call has an effect."""
+    """Kill a stopped attempt's subprocesses in the background, except those that other tasks may share.
+
+    Only the first call has an effect.
+    """
     if context in _stopped:
         return
     _stopped.add(context)
@@ -165,7 +179,10 @@ def is_stopped(context: RunningTask) -> bool:
 
 
 def end_or_leave(context: RunningTask, commands: list[Command]) -> None:
-    """Apply the first two rules. Each command gets them once, even if two threads pass it."""
+    """Kill these subprocesses, except those whose stdin is an open pipe, which other tasks may share.
+
+    Each is handled once, even if two threads pass it.
+    """
     running = [each for each in commands if each.stop_claim.acquire(blocking=False)]
     left = [each for each in running if each.leave_if_shared()]
     if unshared := [each for each in running if each not in left]:
@@ -207,7 +224,7 @@ def _collect_dropped_later(left: list[Command]) -> None:
 
 
 def has_ended_commands(context: RunningTask) -> bool:
-    """Whether the worker has ended a command of this attempt, whose result may therefore be wrong."""
+    """Whether the worker has killed a subprocess of this attempt, whose result may therefore be wrong."""
     return any(each.is_ended_by_worker for each in commands_of(context))
 
 
@@ -217,7 +234,7 @@ def has_raised_stopped(context: RunningTask, thread: int | None) -> bool:
 
 
 def _claim_pids(commands: list[Command]) -> list[int]:
-    """Leave out the detached commands: those that have left the worker's process group."""
+    """Return the process ids to kill for these subprocesses, except any that left the worker's group."""
     pids = []
     for command in commands:
         for pid in command.find_pids() if command.return_code is None else ():
