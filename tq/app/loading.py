@@ -84,7 +84,7 @@ class _Target:
             return found  # a command line, such as Click's
 
     def select_only_app(self) -> bool:
-        """Name the module's App, if the path names nothing and there is just one."""
+        """Select the module's only App if the path names no attribute. Return whether it did."""
         if self._expression or len(names := self._app_names()) != 1:
             return False
         (self._expression,) = names
@@ -161,7 +161,10 @@ def _returns_app(function: FunctionType) -> bool:
 
 
 def _may_give_app(found: object) -> bool:
-    """Whether an attribute may be or return an App. A command line, for one, must not be run to find out."""
+    """Whether an attribute may be or return an App.
+
+    Other callables, such as a CLI, must not be run to find out.
+    """
     is_proxy = hasattr(type(found), "_get_current_object")
     return is_proxy or _is_function(found) or (found is not None and not callable(found))
 
@@ -181,7 +184,7 @@ def _is_factory(found: object, args: list[object], kwargs: dict[str, object]) ->
 
 
 def _name_clash(name: str) -> str:
-    """Explain that another module has the name of the application's, if that is why its import failed."""
+    """Explain a failed import if another module shadows the application's, or return an empty string."""
     own, loaded = PathFinder.find_spec(name, sys.path[:1]), getattr(sys.modules.get(name), "__spec__", None)
     if own is None or loaded is None or own.origin == loaded.origin:
         return ""

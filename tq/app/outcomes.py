@@ -31,7 +31,7 @@ class Meaning(IntEnum):
     STOPPED = 0
     SNOOZE = 1
     NOT_RETRYABLE = 2
-    """`retry_on` or `no_retry_on` rules out a retry, unless another member is retried."""
+    """`retry_on` or `no_retry_on` rules out a retry, unless another exception in the group allows one."""
     RETRY = 3
     FATAL = 4
     CLOSED = 5
@@ -117,7 +117,10 @@ def _contains(error: BaseException, member: BaseException) -> bool:
 
 
 def _members(error: BaseException, definition: Definition | None) -> Iterator[tuple[Meaning, BaseException]]:
-    """Yield the exceptions at any depth, in order. A group that the options name stands for its members."""
+    """Yield each exception in a group, at any depth, with its meaning.
+
+    A group that `retry_on` or `no_retry_on` names decides for its members.
+    """
     pending = [(error, True if definition is None else None)]
     while pending:
         each, is_retryable = pending.pop()

@@ -9,7 +9,7 @@ from tq.model.limits import PROGRESS_CHARS_MAX
 
 EXPECTED_FORM = 'write ctx.progress(done / total, "text"), with a fraction from 0.0 to 1.0'
 ROUNDING = 0.001
-"""How far a sum of fractions may be out of range through rounding."""
+"""How far outside 0 to 1 a progress fraction may be through rounding, and still be accepted."""
 
 
 class Report(NamedTuple):
@@ -24,7 +24,9 @@ class Report(NamedTuple):
 
 
 def with_doubled_arguments[**P](method: Callable[P, None]) -> Callable[P, None]:
-    """Accept a keyword whose position is taken, as in `progress(3, 10, text="rows")`."""
+    """Wrap `ctx.progress` to accept a keyword whose position is taken, as in `progress(3, 10,
+    text="rows")`.
+    """
 
     @wraps(method)
     def call(*args: P.args, **kwargs: P.kwargs) -> None:

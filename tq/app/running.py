@@ -22,14 +22,13 @@ from tq.model.task import TIMEOUT_MS_MAX
 from tq.telemetry.task_logger import TaskLogger
 
 WAITED_MS_MAX = 1_000
-"""Longest wait for a child process that the lease's slack covers. After a longer one the lease is extended.
-"""
+"""The longest wait for a child process that a lease covers as it is. After a longer one it is extended."""
 AFTER_STEP_MS = 200
 """A step counts as in progress for this long after its save, so that its compensation can be registered."""
 LONG_HISTORY_STEPS, LONG_HISTORY_WARM_MS = 32, 30_000
 """Without `keep_warm`, a run that has replayed this many steps stays warm for this long."""
 RENEWAL_DIVISOR = 10
-"""When a saved step extends the lease, it adds this part of the timeout, so that the next ones need not."""
+"""The divisor of the timeout that a saved step adds to a lease extension, so the next steps need none."""
 
 
 class Warmth(Protocol):
@@ -37,27 +36,32 @@ class Warmth(Protocol):
 
     duration_ms: int
     is_declared: bool
-    """The task has `keep_warm`."""
+    """Whether the task has set `keep_warm`."""
     has_real_clock: bool
-    """A short sleep can pass in the worker. Under `tq_app`, only the broker's timers move the clock."""
+    """Whether a short sleep can pass in the worker.
+
+    Under `tq_app`, only the broker's timers move the clock.
+    """
     is_waiting: bool
-    """The run is in a warm wait, so its timeout has stopped."""
+    """Whether the run is in a warm wait, during which its timeout is paused."""
 
     def begin(self, hold: HoldWait, steps: int) -> bool:
         """Begin a warm wait, or return False if the worker cannot spare the slot. steps: those to replay."""
 
     def send(self, hold: HoldWait, client: Any) -> Any:
-        """Return what a blocking or async client does for the request."""
+        """Send the `HoldWait` with a blocking or async client, and return what that call returns."""
 
     def end(self, *, has_outcome: bool) -> None:
         """End the warm wait, and start the timeout afresh."""
 
     def interrupt(self) -> None:
-        """Make the broker end the hold, if there is one, because another branch has begun an operation."""
+        """Make the broker end the current warm wait, if any, because another branch has begun an
+        operation.
+        """
 
 
 class RunningTask:
-    """One attempt of a task. `TaskContext` describes the members that it passes on."""
+    """The worker's state of one running attempt, of which `TaskContext` shows a part to the handler."""
 
     __slots__ = (
         "__weakref__",
@@ -91,7 +95,7 @@ class RunningTask:
     )
 
     def __init__(self, delivery: Delivery, reporter: Reporter, clock: Clock, now_ms: int) -> None:
-        """The timeout counts from `now_ms` (monotonic time), or from a later call to `begin`."""
+        """Start the attempt. Its timeout counts from the monotonic time `now_ms`, or from a later `begin`."""
         self.delivery = delivery
         self.reporter = reporter
         self.clock = clock
@@ -103,9 +107,12 @@ class RunningTask:
         self.task_key = ""
         """The idempotency key, if the task has read it outside steps."""
         self.origin: tuple[Any, Any, Callable[..., Any]] | None = None
-        """The App, its application classes, and `context.new_steps`. The worker sets it."""
+        """What `ctx.step` needs: the App's connection, its application classes, and `context.new_steps`.
+
+        The worker sets it. It is None in a direct call.
+        """
         self.call: tuple[Any, ...] | None = None
-        """The fields of a `TaskCall`, which the worker sets."""
+        """The task's definition and decoded arguments, as the fields of a `TaskCall`. The worker sets it."""
         self._step_ends_ms = 0.0
         self.handler_id = 0
         """The `id` of the asyncio task that runs the handler. A reference to it would form a cycle."""
@@ -121,7 +128,10 @@ class RunningTask:
         self.warmth: Warmth | None = None
         """What lets the run stay warm, if the worker allows that."""
         self.before_warm_wait: Callable[[], bool | Awaitable[bool]] | None = None
-        """Returns a framework's database connections, and tells whether they have uncommitted writes."""
+        """A framework's callback that releases its database connections before a warm wait.
+
+        It returns whether they have uncommitted writes.
+        """
         self.log_lines: deque[str] | None = None
         self.unfinished_lines: dict[tuple[str, int], str] | None = None
         self.is_draining = self.has_progressed = self.is_batch = self.has_ended = False
@@ -243,7 +253,7 @@ class RunningTask:
             self.durable().check_plain_send(action, remedy)
 
     def free_steps(self) -> None:
-        """Call once the run's outcome has been reported, because the steps and this object form a cycle.
+        """Drop the run's steps to break their reference cycle, once its outcome has been reported.
 
         Code that outlives the handler gets new steps, which know only that the run is over.
         """

@@ -1,4 +1,4 @@
-"""For an integration that converts arguments by their annotations."""
+"""Helpers for an integration that converts arguments by their annotations."""
 
 from tq.app.values.annotations import signature_of, underlying
 from tq.app.values.classes import ValueTypes

@@ -1,4 +1,4 @@
-"""For an integration that runs an async handler from a blocking task. It loads asyncio."""
+"""Helpers for an integration that runs an async handler from a blocking task. It loads asyncio."""
 
 from tq.app.nested_coroutine import run_until_stopped
 

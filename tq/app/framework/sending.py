@@ -1,4 +1,4 @@
-"""For an integration that sends tasks through a transaction or a connection of its own."""
+"""Helpers for an integration that sends tasks through a transaction or a connection of its own."""
 
 from tq.app.sending.connection import AppConnection, ConnectionSettings
 from tq.app.sending.plain_sends import note_plain_send

@@ -342,7 +342,9 @@ class AppResources:
         _close_sync([each for each in TABLE.opened if each.resource.owner is self])
 
     def disown(self) -> None:
-        """Start afresh in a forked child."""
+        """Forget the open resources in a forked child process, without closing them, since they are the
+        parent's.
+        """
         self.loops = []
         self._keepers = set()
         for resource in self._resources:

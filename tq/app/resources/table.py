@@ -24,7 +24,7 @@ class State(Enum):
 
 
 class Holder:
-    """An attempt or a value.
+    """Something that holds the values of resources: an attempt, or another resource's value.
 
     thread: the thread that must run for it to end, if there is one.
     awaited: the resources that it is waiting for.
@@ -42,7 +42,7 @@ class Holder:
 
 
 class Attempt(Holder):
-    """One attempt of a task.
+    """One attempt of a task, as a holder of the resources' values that it has got.
 
     outer: the attempt that this one runs inside, as it can under `tq_app`. inner: how many run inside this.
     asked: the resources that it has asked for or reset, even if it got no value.
@@ -84,7 +84,9 @@ class Value(Holder):
 
 
 class ResourceTable:
-    """The values of a process. Changes need a lock. Queries copy what they iterate over, and need none.
+    """Tracks which resource values are open in this process, and who holds them.
+
+    Changes need a lock. Queries copy what they iterate over, and need none.
 
     opened: the values that have opened and not yet closed, in order of opening.
     unattributed: stands for the waiting threads that have no attempt. Any holder may be waiting for them.
@@ -117,14 +119,14 @@ class ResourceTable:
     # Opening and closing
 
     def add(self, value: Value) -> None:
-        """Make a new value current. It may open once it has no `replaced` values."""
+        """Add a resource's new value. It may open once the reset values that it replaces have closed."""
         old = [each for each in self.values(value.resource) if each.is_reset and each.loop is value.loop]
         value.replaced = [*old, *(each for one in old for each in one.held.values() if each.is_reset)]
         value.is_replacement = bool(old)
         self._values.setdefault(value.resource, []).append(value)
 
     def still_replaced(self, value: Value) -> list[Value]:
-        """Forget the replaced values that have closed, and return the others. Only its opener calls this."""
+        """Return the reset values that must still close before this one opens. Only its opener calls this."""
         value.replaced = [each for each in value.replaced if each.state is not State.CLOSED]
         return value.replaced
 
@@ -158,7 +160,9 @@ class ResourceTable:
     # Holding
 
     def take(self, resource: ResourceSpec, loop: object, holder: Holder | None) -> Value | None:
-        """Return the open value that the holder has, or else let it hold the current one if that is open."""
+        """Return the resource's open value for a holder: the one that it has, or else the current one, if
+        open.
+        """
         if isinstance(holder, Attempt):
             holder.asked.add(resource)
             if holder.given_up:
@@ -199,7 +203,7 @@ class ResourceTable:
         return values, [each for value in values for each in self._mark_reset(value)]
 
     def end(self, attempt: Attempt) -> list[Value]:
-        """Return the reset values that the attempt held, dependents first."""
+        """End an attempt's hold on its values. Return those that were reset, dependents first."""
         attempt.has_ended = True
         if attempt.outer is not None:
             attempt.outer.inner -= 1
@@ -229,7 +233,9 @@ class ResourceTable:
         holder.held = {}
 
     def _release_given_up(self, attempt: Attempt, resource: ResourceSpec) -> None:
-        """Release what keeps a replacement waiting, if an attempt has given up its value of the resource."""
+        """Release the old values that would keep an attempt waiting for a resource that it has itself
+        reset.
+        """
         related = {
             each for value in attempt.given_up for each in (value, *value.holders, *value.held.values())
         }
@@ -244,7 +250,9 @@ class ResourceTable:
     # Waits that may never end
 
     def cycle(self, resource: ResourceSpec, holder: Holder | None) -> tuple[Value, ...]:
-        """Return the openings through which this resource waits for the holder, if it does."""
+        """Return the values being opened through which a resource waits for `holder`, which is a deadlock, if
+        any.
+        """
         return next((path for path in self._openings_behind(resource) if path[-1] is holder), ())
 
     def is_deadlocked(self, value: Value) -> bool:
@@ -274,7 +282,9 @@ class ResourceTable:
     def _openings_behind(
         self, resource: ResourceSpec, path: tuple[Value, ...] = ()
     ) -> Iterator[tuple[Value, ...]]:
-        """Yield each chain of openings in which one waits for the next, starting at this resource."""
+        """Yield each chain of values being opened in which one waits for the next, starting at this
+        resource.
+        """
         for value in self.values(resource):
             if value.state is State.OPENING and value not in path:
                 yield (*path, value)

@@ -13,7 +13,7 @@ from tq.app.resources.waits import LOCK, PAUSE_S_MAX, poll_delays, time_limit_pa
 from tq.app.running import RUNNING, RunningTask
 
 REOPENING_WAIT_S_MAX = 10.0
-"""How long an attempt that has ended keeps its slot, so that the next finds a reset resource usable."""
+"""How long an ended attempt keeps its slot while a reset resource reopens, so the next finds it usable."""
 
 USER: ContextVar[ResourceUser | None] = ContextVar("tq_resource_user", default=None)
 HAS_RESOURCES = threading.Event()
@@ -21,7 +21,7 @@ HAS_RESOURCES = threading.Event()
 
 
 class ResourceUser(Attempt):
-    """An attempt that uses resources, with its task. missed: those that `get` could not wait for."""
+    """An attempt that uses resources. `missed` has the resources that `get` could not wait for."""
 
     def __init__(self, task: RunningTask, outer: ResourceUser | None) -> None:
         super().__init__(threading.get_ident(), outer)

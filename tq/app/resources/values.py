@@ -29,7 +29,7 @@ log = get_logger("worker")
 SLOW_OPENING_S = 30.0
 """How long a resource may take to open before that is logged."""
 STUCK_S_MAX = 5.0
-"""How long a replacement waits while no holder of the old value is able to finish."""
+"""How long a reset resource waits to reopen while no holder of its old value is able to finish."""
 
 TABLE = ResourceTable(resource_blocking)
 """The table of open values, shared by all Apps, since a resource may use another App's.
@@ -37,13 +37,13 @@ TABLE = ResourceTable(resource_blocking)
 It has only LiveValues. Change it under LOCK.
 """
 OPENING: ContextVar[Value | None] = ContextVar("tq_opening_resource", default=None)
-"""The value whose generator led to this call. Background tasks inherit it, so it may be open by now."""
+"""The resource value that the calling code is opening. Background tasks inherit it, so it may be open now."""
 
 
 class NotOpen(RuntimeError):
-    """The error for an async resource that `get` finds closed.
+    """Raised if `get` finds an async resource not open, since it cannot wait for one.
 
-    `get` cannot wait for an async resource to open. aget: the resource's method that can.
+    aget: the resource's method that can.
     """
 
     def __init__(self, resource: ResourceSpec, aget: Callable[[], Awaitable[object]], reason: str) -> None:
@@ -56,7 +56,10 @@ class NotOpen(RuntimeError):
 
 
 class LiveValue(Value, ABC):
-    """A value with its generator. yielded: what that has yielded, while the value is open."""
+    """A resource's value together with its generator.
+
+    `yielded` is the object that tasks get, while it is open.
+    """
 
     def __init__(self, resource: ResourceSpec, loop: asyncio.AbstractEventLoop | None) -> None:
         super().__init__(resource, loop, None if loop is None else threading.get_ident())
@@ -148,7 +151,10 @@ class SyncValue(LiveValue):
         self._opener: threading.Thread | None = None
 
     def claim(self) -> LiveValue:
-        """Return the resource's current value. If there was none, it is this, which the caller must open."""
+        """Return the resource's current value.
+
+        If it had none, that is now this one, which the caller must open.
+        """
         with LOCK:
             if (current := TABLE.current(self.resource, None)) is None:
                 TABLE.add(self)
@@ -221,7 +227,10 @@ class SyncValue(LiveValue):
 
 
 class AsyncValue(LiveValue):
-    """Starts to open at once, in an asyncio task that holds it open. Create it with `current`."""
+    """An async resource's value, which opens at once in an asyncio task of its own.
+
+    Create it with `current`.
+    """
 
     loop: asyncio.AbstractEventLoop
 

@@ -70,7 +70,7 @@ class _Arguments(NamedTuple):
 
 
 class _Replaced(NamedTuple):
-    """Where the served App would send, if its worker had not been given another address."""
+    """The address and API key that the served App had, before its worker was given another address."""
 
     location: Location
     api_key: str | None
@@ -85,7 +85,7 @@ class _Replaced(NamedTuple):
 
 
 class AppLike(Protocol):
-    """An App, as the modules below it know it."""
+    """The interface of an App that the modules below it use, since they cannot import App."""
 
     _connection: AppConnection
 
@@ -104,7 +104,10 @@ class AppConnection:
     """When this process began to run the App's tasks."""
     _offloader: Offloader | None = None
     _owner_with_tasks: AppLike | None = None
-    """Keeps the App alive for its task functions. One without tasks is freed as soon as it is dropped."""
+    """A strong reference to the App once it has tasks, for its task functions.
+
+    Without any, it can be freed.
+    """
     _given_connection: _Arguments
     """The connection arguments as the application gave them. A worker's settings do not change this."""
     _is_served = False
@@ -176,7 +179,9 @@ class AppConnection:
         self._broker_addr, self._api_key, self._tls, self.send_timeout_s = arguments
 
     def _late_changes(self, given: _Arguments) -> list[str]:
-        """Name the arguments that would have made a difference, had they come before the connection."""
+        """Name the arguments of a late `configure` that differ from those with which the App has
+        connected.
+        """
         own, used = self._given_connection, self.dialing()
         address, is_overridden = given.broker_addr, self._is_overridden
         is_harmless = (

@@ -28,7 +28,7 @@ class Destination(NamedTuple):
 
 
 class Origin(ValueOwner, Protocol):
-    """The part of an App that decides where its tasks go, and who can read them."""
+    """The App's settings that decide where its tasks go, and who can read them."""
 
     @property
     def destination(self) -> Destination: ...

@@ -1,4 +1,4 @@
-"""Shows a durable run the sends, signals and asks that nothing deduplicates, before they are made.
+"""Lets a durable run check its sends, signals and asks that have no step or key, before they are made.
 
 Each function raises Suspended if a replay would repeat the call.
 """
@@ -7,7 +7,9 @@ from tq.app.running import RUNNING
 
 
 def note_plain_send(sent: str) -> None:
-    """Call for a task or workflow that has neither a given id nor a `unique_ttl`."""
+    """Let a durable run check a send that has neither a given id nor a `unique_ttl`, which a replay
+    repeats.
+    """
     if (task := RUNNING.get(None)) is not None:
         task.note_plain_send(f"sends {sent}", "ctx.send(name, task.s(...))")
 

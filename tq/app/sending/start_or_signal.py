@@ -19,13 +19,16 @@ from tq.model.parsing import Duration, duration_s
 from tq.protocol.validate import check_request
 
 WAIT_SECONDS_MIN, WAIT_SECONDS_MAX = 0.02, 1.0
-"""The bounds of each wait for a closed task, which may continue as new instead of ending."""
+"""The shortest and longest wait for a closed task to end, since it may continue as new instead."""
 QUICK_STARTS_MAX = 3
 """After this many tasks have ended before the signal came, the sender pauses before it starts another."""
 
 
 class StartOrSignal:
-    """Decides what follows each refusal of one signal. Raises BadRequest before any task is started."""
+    """Signals the task that holds a unique key, and starts another while each one refuses the signal.
+
+    Raises BadRequest before any task is started.
+    """
 
     def __init__(self, name: str, key: str | None, timeout: Duration | None) -> None:
         no_id = bytes(ids.ID_BYTES)

@@ -1,4 +1,4 @@
-"""A limit counts everything that still runs: an abandoned attempt keeps its concurrency keys.
+"""Keeps counting an abandoned attempt against its concurrency limits, since its handler still runs.
 
 A worker settles an attempt that it cannot stop, so that the failure is reported and the slot is free. The
 keys stay with the session until the worker settles the lease again, the session closes, or ABANDONED_MS_MAX
@@ -14,13 +14,13 @@ from tq.broker.machine.state import MachineState
 from tq.model.task import ABANDONED_MS_MAX
 
 SESSION_ABANDONED_MAX = 1_000
-"""The most abandoned attempts that keep their keys in one session. Further ones free them at once."""
+"""The most abandoned attempts of one session that still count against limits. Further ones do not."""
 
 
 def keep_keys(state: MachineState, session: Session, leases: Iterable[tuple[bytes, int]]) -> None:
-    """Let abandoned attempts keep their keys.
+    """Keep counting these abandoned attempts against their concurrency limits after they are settled.
 
-    Call before these leases are settled. A resent or stale one changes nothing.
+    Call this before the leases are settled. A resent or stale one changes nothing.
     """
     for lease in leases:
         if lease in session.abandoned or len(session.abandoned) >= SESSION_ABANDONED_MAX:
@@ -37,7 +37,7 @@ def keep_keys(state: MachineState, session: Session, leases: Iterable[tuple[byte
 def add(
     state: MachineState, session: Session, lease: tuple[bytes, int], until_ms: int, keys: tuple[KeyId, ...]
 ) -> None:
-    """Index an attempt. The caller counts it in the keys."""
+    """Record an abandoned attempt and its deadline. The caller adds it to the counts of its limits."""
     session.abandoned[lease] = until_ms, keys
     state.abandoned.add((until_ms, session.session_id, *lease))
     state.flow.abandoned.update(keys)
@@ -56,7 +56,7 @@ def free_keys(state: MachineState, session: Session, lease: tuple[bytes, int]) -
 
 
 def free_overdue(state: MachineState, limit: int) -> int:
-    """Free the keys of up to `limit` attempts that have reached the bound, and return their number."""
+    """Stop counting up to `limit` abandoned attempts whose deadline has passed. Return how many."""
     count = 0
     while count < limit and (first := state.abandoned.first()) is not None and first[0] <= state.clock_ms:
         free_keys(state, state.sessions[first[1]], first[2:])

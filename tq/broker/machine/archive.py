@@ -24,7 +24,7 @@ from tq.model.task import ATTEMPTS_SHOWN_MAX, BLOCKED, DEAD_LETTER, PENDING, SCH
 
 
 def check_revival(state: MachineState, task_id: bytes, record: EndedRecord) -> InvalidStatus | None:
-    """Return the error that keeps a finished task from becoming live again."""
+    """Return the error, if any, that keeps a finished task from being retried."""
     extras = extras_from_record(record.extras)
     if extras is None:
         return None
@@ -46,7 +46,10 @@ def revive(
     is_restart: bool,
     keeps_start_time: bool,
 ) -> TaskRef:
-    """Make a task that passed `check_revival` live. The caller updates its workflow."""
+    """Make a finished task unfinished again, once it has passed `check_revival`.
+
+    The caller updates its workflow.
+    """
     queue_type = state.queue_types_by_number[record.queue_type]
     max_retries = record.max_retries if max_retries < 0 else max_retries
     policy = state.intern_policy(queue_type, record.priority, record.timeout_ms, max_retries, record.retry)
@@ -110,9 +113,9 @@ def start_over(state: MachineState, task: LiveTask) -> None:
 
 
 def _hold_again(state: MachineState, extras: TaskExtras) -> None:
-    """Hold a retried task again, if it must be.
+    """Set whether a retried task must wait for its workflow.
 
-    A chain or group is always held, and its members are until it starts them.
+    A chain or group always does, and its members do until it starts them.
     """
     member = extras.member
     if member is None:

@@ -1,4 +1,4 @@
-"""A consumer group's index of the queues that have a task for it.
+"""The index by which a group of worker sessions finds the queues that have a task for it.
 
 Each category of source has a tree of heaps: the top, a node for each capped task type, a node for each queue,
 and then the sources. A pause or a closed cap hides a whole node. A parent lists a child under a lower bound
@@ -21,16 +21,16 @@ if TYPE_CHECKING:
     from tq.broker.machine.records import LiveTask
 
 PLAIN, KEYED, FAIR = range(3)
-"""The categories: tasks without keys, with keys but no fairness key, and with a fairness key."""
+"""The categories of pending tasks: without flow control, with limits only, and with a fairness key."""
 ENTRIES_SPARE = 64
-"""Slack in a heap, beyond two entries per child, before it is rebuilt."""
+"""How many stale entries a heap may have, beyond two per child, before it is rebuilt."""
 
 Target: TypeAlias = tuple[str, str]
 """What an override applies to: (QUEUE or TYPE, name)."""
 
 
 class Source(Protocol):
-    """The pending tasks of one queue type in one category, at least one of which is eligible."""
+    """The pending tasks of one queue, task type and category, at least one of which is eligible to start."""
 
     @property
     def queue_type(self) -> ReadyQueue: ...
@@ -63,7 +63,7 @@ class _Node:
         self.heap: list[_Entry] = []
 
     def offer(self, child: _Node | Source, rank: int) -> None:
-        """List a child, or lower its bound."""
+        """Add a child to the heap, or record that its best task may now rank as early as `rank`."""
         entry = self.entries.get(child)
         if entry is None or rank < entry[0]:
             entry = self.entries[child] = rank, id(child), child
@@ -116,7 +116,7 @@ class _Node:
 
 
 class SomeSources:
-    """Answers the queries of `Candidates` for a part of its eligible sources."""
+    """A subset of the sources of a `Candidates`, with the same queries."""
 
     def __init__(self, sources: list[Source]) -> None:
         self._sources = sorted(sources, key=lambda each: (each.category, each.next_rank()))
@@ -129,9 +129,9 @@ class SomeSources:
 
 
 class Candidates:
-    """Finds the best queue that has a task for one consumer group.
+    """Finds the best pending task for one group of worker sessions, among the queues that it serves.
 
-    sources: each source with the node that lists it.
+    sources: each `Source` of tasks, with the node that lists it.
     """
 
     __slots__ = ("_caps", "_closed", "_nodes", "_tops", "sources")
@@ -139,13 +139,14 @@ class Candidates:
     def __init__(self, caps: Container[Target], closed: Container[Target]) -> None:
         """Create an empty index.
 
-        caps: the targets that have a cap. closed: those that admit no task. The caller updates both.
+        caps: the queues and task types that have a limit as a whole.
+        closed: those that may start no task now. The caller updates both.
         """
         self._caps = caps
         self._closed = closed
         self._tops = [_Node(None, None, closed) for _ in (PLAIN, KEYED, FAIR)]
         self._nodes: dict[Target, dict[_Node, _Node]] = {}
-        """The nodes of each target, by parent."""
+        """The nodes of each queue or limited task type, by their parent."""
         self.sources: dict[Source, _Node] = {}
 
     def offer(self, source: Source, rank: int) -> None:
@@ -162,7 +163,10 @@ class Candidates:
         self.sources.pop(source).remove(source)
 
     def reopen(self, target: Target) -> bool:
-        """List the nodes of a target that is no longer closed. Returns whether it may have a task."""
+        """Make a queue or task type eligible again after a pause or limit.
+
+        Return whether it may have a task.
+        """
         found = False
         for parent, node in self._nodes.get(target, {}).items():
             if node.heap:
@@ -198,7 +202,10 @@ class Candidates:
                 return found
 
     def eligible(self) -> list[Source]:
-        """Return every source that no pause or cap hides. The cost grows with their number."""
+        """Return every source that no pause or limit on its queue or type hides.
+
+        The cost grows with their number.
+        """
         closed = self._closed
         return [
             each
@@ -215,7 +222,10 @@ class Candidates:
         return nodes[parent]
 
     def _move(self, source: Source) -> bool:
-        """Put a source below its type's node if the type was capped after the source was listed."""
+        """Move a source below its task type's node, if that type has got a limit since.
+
+        Return whether it moved.
+        """
         node, target = self.sources[source], (TYPE, source.queue_type.task_type)
         if target not in self._caps or node.parent not in self._tops:
             return False

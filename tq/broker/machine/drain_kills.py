@@ -17,7 +17,7 @@ def was_draining(state: MachineState, lease: Lease) -> bool:
 
 
 def is_excused(state: MachineState, task: LiveTask, lease: Lease) -> bool:
-    """Whether losing this lease's worker neither counts as a crash of the task nor makes it a suspect."""
+    """Whether a lost worker was draining, so that its loss does not count as a crash of this task."""
     return was_draining(state, lease) and (task.extras is None or task.extras.drain_kills < DRAIN_KILLS_MAX)
 
 

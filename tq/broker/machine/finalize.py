@@ -1,4 +1,4 @@
-"""Finishes tasks: archives them, resolves dependents, releases unique keys and updates the meter."""
+"""Finishes tasks: archives them, resolves dependents, releases unique keys and counts throughput."""
 
 from itertools import islice
 from operator import attrgetter
@@ -70,7 +70,10 @@ def finish_task(
 
 
 def _defer(state: MachineState, task: LiveTask, dependents: dict[bytes, LiveTask]) -> None:
-    """Leave the dependents to later ticks. The cost does not depend on their number."""
+    """Leave a finished task's dependents for later ticks to update.
+
+    The cost does not depend on their number.
+    """
     first_order = next(iter(dependents.values())).order
     deferred = DeferredDependents(
         state.next_sequence(), task.task_id, task.seq, task.state, first_order, dependents
@@ -80,7 +83,7 @@ def _defer(state: MachineState, task: LiveTask, dependents: dict[bytes, LiveTask
 
 
 def resolve_deferred(state: MachineState) -> None:
-    """Resolve up to DEPENDENTS_MAX deferred dependents, oldest first."""
+    """Update up to DEPENDENTS_MAX dependents that earlier entries have left for later, oldest first."""
     budget = DEPENDENTS_MAX
     while state.deferred and budget:
         deferred = state.deferred[0]

@@ -24,7 +24,10 @@ def find_gated_field(row: tuple[Any, ...], version: int) -> tuple[int, str] | No
 
 
 def as_of_version(row: tuple[Any, ...], version: int) -> tuple[Any, ...]:
-    """Return a command or stored row without the hints and the unset fields that this version lacks."""
+    """Return a command or stored row as an older cluster version can read it.
+
+    The fields that the version lacks are dropped if they are unset, or are only hints.
+    """
     return _cut(row, version) if _has_gates(type(row), version) else row
 
 

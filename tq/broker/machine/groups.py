@@ -1,4 +1,4 @@
-"""Creates and removes consumer groups, and links them to the queue types that they serve.
+"""Creates and removes groups of worker sessions, and links them to the queues and task types they serve.
 
 A group can serve every queue type there is, so both directions can be spread over several entries. The
 links are not stored and change no choice: a group is fully linked before it gets its first free slot.
@@ -13,7 +13,7 @@ from tq.broker.machine.sessions import ConsumerGroup, Session
 from tq.broker.machine.state import MachineState
 
 LINKS_MAX = 1_000
-"""Queue types linked by a session that opens without slots, or unlinked by an entry."""
+"""The most pairs of queue and task type to link for a session without slots, or to unlink in one entry."""
 
 
 def get_or_create_group(
@@ -30,7 +30,7 @@ def get_or_create_group(
 
 
 def has_many_unlinked(state: MachineState, queues: tuple[str, ...], task_types: tuple[str, ...]) -> bool:
-    """Whether a session with slots for these queues and types may need more than LINKS_MAX links."""
+    """Whether opening a session with slots may link more than LINKS_MAX pairs of queue and task type."""
     group = state.groups.get((frozenset(queues), frozenset(task_types)))
     if group is not None:
         return group.linking is not None
@@ -48,7 +48,7 @@ def leave_group(state: MachineState, session: Session) -> None:
 
 
 def unlink_groups(state: MachineState) -> None:
-    """Unlink up to LINKS_MAX queue types from removed groups."""
+    """Unlink up to LINKS_MAX pairs of queue and task type from the session groups that were removed."""
     budget = LINKS_MAX
     while state.unlinking and (budget := budget - len(list(islice(state.unlinking[0], budget)))):
         state.unlinking.popleft()

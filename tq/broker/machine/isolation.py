@@ -17,11 +17,16 @@ from tq.broker.machine.state import MachineState
 from tq.model.task import CRASH_LIMIT, SCHEDULED, lease_ms
 
 RESERVED_MS = 30_000
-"""How long a task waits for its worker's other tasks. It doubles after each crash beside them."""
+"""How long a task that must run alone waits for its worker's other tasks to end.
+
+It doubles after each crash that happened while they ran.
+"""
 DOUBLINGS_MAX = 16
 TURN_MS_MIN, TURN_MS_MAX = 1_000, 5_000
 TURN_MS_PER_TASK = 20
-"""Tasks ask for a turn at times spread over a period that grows with their number, within these bounds."""
+"""The time per task over which those that must run alone spread their requests for a worker, within
+bounds.
+"""
 
 
 def must_run_alone(state: MachineState, task: LiveTask) -> bool:
@@ -61,7 +66,10 @@ def count_leases(state: MachineState, session: Session) -> int:
 
 
 def choose_session(state: MachineState, group: ConsumerGroup) -> Session | None:
-    """Return the least busy session with a free slot, or None if half of the group is reserved already."""
+    """Pick the session on which a task can run alone: the least busy one with a free slot.
+
+    Returns None if half of the group is reserved for such tasks already.
+    """
     if count_reserved(state, group) >= max(1, len(group.members) // 2):
         return None
     return min(_with_free_slot(group), key=lambda session: (count_leases(state, session), session.position))
@@ -80,7 +88,10 @@ def _with_free_slot(group: ConsumerGroup) -> Iterator[Session]:
 
 
 def await_turn(state: MachineState, task: LiveTask, spread: int) -> None:
-    """Schedule a dequeued task to ask again, so that it does not hold up its queue. `spread` is arbitrary."""
+    """Postpone a task that must run alone and has no worker yet, so that it does not hold up its queue.
+
+    spread: any number, which varies the delay.
+    """
     mark_suspect(task).awaits_turn = True
     period_ms = task.policy.queue_type.counts[SCHEDULED] * TURN_MS_PER_TASK
     period_ms = min(max(period_ms, TURN_MS_MIN), TURN_MS_MAX)
@@ -92,7 +103,7 @@ def awaits_turn(task: LiveTask) -> bool:
 
 
 def reserve(state: MachineState, task: LiveTask, session: Session) -> None:
-    """Close the process of a session that has just been leased this task."""
+    """Give no other task to a session's worker process, which has been leased a task that must run alone."""
     state.isolated_tasks[session.session_id] = task
     _update_reservation(state, state.processes[session.process])
 
@@ -138,7 +149,7 @@ def is_reserved(task: LiveTask) -> bool:
 
 
 def withdraw(state: MachineState, task: LiveTask) -> None:
-    """Undo a reserved lease. Its worker has never heard of it."""
+    """Undo the lease of a task that waits to run alone. Its worker has never heard of it."""
     lease = state.release(task)
     requeue_unstarted(state, task)
     refund_rates(state, [(task, lease)])

@@ -13,7 +13,9 @@ from tq.messages import Done, KvChange, KvWritten
 
 
 class KeyValueStore:
-    """Holds only the totals and the output of the last entry.
+    """Applies the commands of the key-value store.
+
+    It keeps in memory only the totals and the last entry's output.
 
     rows: the rows that the entry wrote, None for a removal. They serve reads until they reach the store.
     changes: the entry's changes, in order, for watchers.

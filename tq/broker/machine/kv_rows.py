@@ -26,13 +26,13 @@ _TOTALS, _KEY_RECORD, _FIELD_RECORD = Struct(">QQQQ"), Struct(">QQQ"), Struct(">
 
 
 class KvRows(Protocol):
-    """The rows as of the previous entry."""
+    """Reads the rows of the key-value store as of the previous log entry."""
 
     def kv_row(self, row_key: bytes) -> bytes | None: ...
 
 
 class Totals(NamedTuple):
-    """What the store holds. `due_rows` counts pending expiries and deleted keys that are not reclaimed."""
+    """The key-value store's totals. `due_rows` counts pending expiries and deleted keys not yet reclaimed."""
 
     keys: int = 0
     fields: int = 0
@@ -83,7 +83,7 @@ def key_row(key: str) -> bytes:
 
 
 def key_range(prefix: str, start_key: str) -> tuple[bytes, bytes]:
-    """(start, stop) of a scan over the keys with a prefix. UTF-8 has no byte 0xff."""
+    """Return the (start, stop) of a scan over the keys with a prefix. UTF-8 has no byte 0xff."""
     return key_row(max(prefix, start_key)), key_row(prefix) + b"\xff"
 
 
@@ -96,7 +96,7 @@ def field_row(generation: int, field: str) -> bytes:
 
 
 def field_range(generation: int, start_field: str) -> tuple[bytes, bytes]:
-    """(start, stop) of a scan over a key's fields."""
+    """Return the (start, stop) of a scan over a key's fields."""
     return field_row(generation, start_field), field_row(generation + 1, "")
 
 
@@ -117,11 +117,11 @@ def deletion_row(due_ms: int, generation: int) -> bytes:
 
 
 def due_range(from_ms: int, until_ms: int) -> tuple[bytes, bytes]:
-    """(start, stop) of a scan over the expiries and deletions that are due between two times, inclusive."""
+    """Return the (start, stop) of a scan over the expiries and deletions due between two times, inclusive."""
     return expiry_row(from_ms, 0, ""), expiry_row(until_ms + 1, 0, "")
 
 
 def due_of(row_key: bytes) -> tuple[int, int, str | None]:
-    """(due time, generation, field). The field is None for a deleted key."""
+    """Decode an expiry row's key as (due time, generation, field). The field is None for a deleted key."""
     _, due_ms, generation, kind = _DUE_PREFIX.unpack_from(row_key)
     return due_ms, generation, row_key[_DUE_PREFIX.size :].decode() if kind == _EXPIRES else None

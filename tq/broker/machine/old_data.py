@@ -65,9 +65,7 @@ RESTART_VERSION = 3
 discarded.
 """
 DISCARDED_MEMBERS_VERSION = 3
-"""Before this version, deleting a member's last row did not clear `is_deleting_member` in its durable
-parent.
-"""
+"""Before this version, a durable task was not told when the last row of a discarded child was deleted."""
 STEP_RESETS_ERRORS_VERSION = 3
 """Before this version, a new step reset the counts of crashes and lost leases, but not of errors and
 timeouts.
@@ -95,7 +93,7 @@ STOPPING_LEASE_VERSION = 3
 settled.
 """
 WIND_DOWN_VERSION = 3
-"""Before this version, neither a parent nor a deletion waited for an ended owner's members to stop and be
+"""Before this version, neither a parent nor a deletion waited for an ended task's members to stop and be
 compensated.
 """
 
@@ -110,13 +108,9 @@ INBOX_VERSION = 4
 asked for it.
 """
 LEFT_WORK_VERSION = 4
-"""Before this version, the reason of a task that did not complete named no finished work that lacks a
-compensation.
-"""
+"""Before this version, an unsuccessful task's reason did not name finished work that has no compensation."""
 STEP_NOTES_VERSION = 4
-"""Before this version, the size check of a step left out its `emitted`, which still counted after a later
-outcome replaced it.
-"""
+"""Before this version, a step's `emitted` was left out of its size check, and still counted once replaced."""
 EMPTY_RESTART_VERSION = 4
 """Before this version, `Emit.drops_checkpoint` had no effect without values or a checkpoint."""
 PROBE_STEPS_VERSION = 4
@@ -131,9 +125,7 @@ FAILED_STEPS_VERSION = 5
 progress.
 """
 LATE_COMPENSATION_VERSION = 5
-"""Before this version, a compensation that was not progress was still taken for that of the task's last
-step.
-"""
+"""Before this version, a compensation that a replay saved late was taken for that of the task's last step."""
 CODE_VERSION = 5
 """Before this version, `OpenSession.code` was ignored, so a task did not know which code had saved its
 steps.
@@ -167,8 +159,8 @@ ABANDONED_VERSION = 5
 still ran.
 """
 KNOWN_QUEUE_TYPES_VERSION = 5
-"""Before this version, once all namespaces together exceeded the limit on queue types, even tasks of a known
-one were refused.
+"""Before this version, once all namespaces had too many pairs of queue and type, even known pairs were
+refused.
 """
 
 # ---------------------------------------------------------------- version 6 (tq 0.6.0)
@@ -181,8 +173,8 @@ awaited a retry.
 # ---------------------------------------------------------------- version 7 (tq 0.7.0)
 
 PLAIN_SIGNALS_VERSION = 7
-"""Before this version, a task that failed before its first step was never parked, even if it had accepted a
-plain signal.
+"""Before this version, a task that failed before its first step was never parked, even with an unread
+signal.
 """
 RESUMED_STOPPING_VERSION = 7
 """Before this version, a cancelled attempt could save nothing once its worker had reconnected, unless it held

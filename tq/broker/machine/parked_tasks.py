@@ -8,11 +8,13 @@ from tq.broker.machine.sorted_set import SortedSet
 Entry: TypeAlias = tuple[int, bytes]
 """A parked task, as (seq, task id)."""
 BacklogKey: TypeAlias = tuple[int, tuple[str, ...]]
-"""Identifies a backlog by its queue type number and the sorted codes that cannot replay its tasks."""
+"""Identifies a group of parked tasks by queue and task type, and the code versions that cannot replay
+them.
+"""
 
 
 class ListedTasks:
-    """Lists and counts some live tasks for operators, by queue type number."""
+    """An index of some unfinished tasks, such as the parked ones, with a list and a count per task type."""
 
     __slots__ = ("counts", "listed")
 
@@ -67,7 +69,7 @@ class ParkedTasks(ListedTasks):
                 self.resumable.pop(key, None)
 
     def review(self) -> None:
-        """Reconsider the parked tasks, because a session may have got its first slots, or other code."""
+        """Check all parked tasks again for a worker that can resume them, after a session has changed."""
         self.resumable = dict.fromkeys(self.backlogs)
 
 

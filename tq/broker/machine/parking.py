@@ -18,17 +18,17 @@ from tq.model.task import SCHEDULED, Attempt
 BACKOFF_MS_MIN, BACKOFF_MS_MAX = 1_000, 3_600_000
 _DOUBLINGS_MAX = (BACKOFF_MS_MAX // BACKOFF_MS_MIN).bit_length()
 CODES_MAX = 8
-"""The codes that a task remembers as unable to replay it."""
+"""The most code versions that a parked task remembers as unable to replay it."""
 CODE_CYCLE_MS = 60_000
-"""How soon after its last parking a task must exceed CODES_MAX to wait out its backoff."""
+"""How soon after its last parking a task that exceeds CODES_MAX counts as cycling, and must back off."""
 PARKED_WEIGHT = 4
 """Parking a task, or ending its backoff, counts as this many tasks towards the bounds of an entry."""
 RESUMED_MAX = 500
-"""The parked tasks that one entry makes pending for other code. Ticks continue with the rest."""
+"""The most parked tasks that one entry makes pending for workers with other code. Ticks do the rest."""
 
 
 class Takers(NamedTuple):
-    """The sessions with slots that serve a queue type, as seen by tasks that some codes cannot replay.
+    """The sessions with slots that could take parked tasks, because they run other code.
 
     groups: each group that has sessions of other code, with the positions of those that are not held.
     is_mixed: there are also sessions of those codes.
@@ -83,7 +83,7 @@ def park(state: MachineState, task: LiveTask, lease: Lease, item: SettleItem) ->
 
 
 def _with_code(state: MachineState, earlier: Parking | None, code: str) -> tuple[str, ...]:
-    """Add a code to those that cannot replay a task.
+    """Add a worker's code version to those that cannot replay a task, and return them.
 
     Forgetting a code that is still connected could pass the task around for ever, at full speed.
     """
@@ -144,7 +144,7 @@ def clear(state: MachineState, task: LiveTask) -> None:
 
 
 def on_leased(state: MachineState, task: LiveTask, extras: TaskExtras, session: Session) -> None:
-    """Stop showing a task as parked once it is leased.
+    """Stop showing a task as parked once it is leased to a worker with other code.
 
     Other code may run the task for hours, so operators stop seeing it as parked at once.
     """
@@ -264,9 +264,10 @@ def can_resume(state: MachineState) -> bool:
 
 
 def count_room(state: MachineState, key: BacklogKey) -> int | None:
-    """Count the tasks of a backlog that may become pending. Returns None if no other code is connected.
+    """Count how many parked tasks of one group may become pending, or return None if no other code is
+    connected.
 
-    Beside workers that cannot replay them, only as many as the others can take at once.
+    If workers that cannot replay them are connected too, that is only as many as the others can take at once.
     """
     number, codes = key
     takers = _find_takers(state, state.queue_types_by_number[number], codes)

@@ -21,9 +21,9 @@ if TYPE_CHECKING:
     from tq.broker.machine.records import LiveTask
 
 STALE_MIN = 1_000
-"""The fewest stale entries that are worth a rebuild."""
+"""The fewest stale entries in a ready queue that make rebuilding it worthwhile."""
 ORDER_BITS = 56
-"""The width of a turn or an order within a rank."""
+"""The number of bits that a task's turn and its order each take in its rank."""
 _PRIORITY_RANKS = [(PRIORITY_MAX - priority) << 2 * ORDER_BITS for priority in range(PRIORITY_MAX + 1)]
 _TURN_AND_ORDER = (1 << ORDER_BITS) + 1
 
@@ -87,7 +87,7 @@ class ReadyQueue:
 
     @property
     def queue_type(self) -> ReadyQueue:
-        """A queue type is the `Source` of its own plain tasks."""
+        """This object itself, so that it can act as the `Source` of its tasks without flow control."""
         return self
 
     def append(self, task: LiveTask, priority: int) -> None:

@@ -132,7 +132,7 @@ _UNIQUE_KEY, _MEMBER, _IS_OWNER, _CAUSE_ID, _TIMELINE_RECORDS, _HAS_PROGRESS, _D
 )
 """Positions in an ExtrasRecord."""
 _FLOW_WIDTH = FlowSpec._fields.index("rate_cost_permille")
-"""The fields of version 2. A row has the others only if one is set."""
+"""The number of FlowSpec fields in cluster version 2. A row has the later ones only if one is set."""
 _FLOW_UNSET = FlowSpec()[_FLOW_WIDTH:]
 _decode_flow = row_decoder(FlowSpec)
 
@@ -282,7 +282,10 @@ class TaskExtras:
 STARTED, PREFETCHED, ISOLATED = 0, 1, 2
 """Lease modes; see "Prefetch" in `DESIGN.md`. The last two become STARTED when the start is confirmed."""
 RESERVED, ALONE, BESIDE = 3, 4, 5
-"""The modes of a last attempt after crashes, from version 3; see `isolation`."""
+"""The lease modes of a last attempt after crashes, from version 3; see `isolation`.
+
+RESERVED waits for its worker to become idle, ALONE runs by itself, and BESIDE had to start among others.
+"""
 
 
 class Lease(NamedTuple):
@@ -423,7 +426,9 @@ class EndedRecord(NamedTuple):
 
     @property
     def cause_id(self) -> bytes:
-        """Return the dead letter whose failure a chain, group or caller has only passed on."""
+        """The id of the root cause, if this chain, group or caller has only passed on another task's
+        failure.
+        """
         return self.extras[_CAUSE_ID] if self.extras is not None and len(self.extras) > _CAUSE_ID else b""
 
     @property
@@ -450,7 +455,7 @@ class EndedRecord(NamedTuple):
 
     @property
     def lost_workers(self) -> int:
-        """How many workers crashed or were killed under it since its last progress."""
+        """How many workers have crashed or been killed while running the task, since its last progress."""
         kills = (
             self.extras[_DRAIN_KILLS] if self.extras is not None and len(self.extras) > _DRAIN_KILLS else 0
         )

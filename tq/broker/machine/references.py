@@ -1,4 +1,6 @@
-"""Keeps a task from retention while another needs it. `MachineState.dependency_counts` counts the needs.
+"""Keeps retention from deleting a task while another needs it.
+
+`MachineState.dependency_counts` counts the needs.
 
 - A large result is needed by each task with a copy of its reference, also after that task has ended: the
   replay of its caller reads it again, and so does a retry. Nobody can delete it meanwhile.
@@ -20,11 +22,11 @@ from tq.workflows.results import reference_in
 REFERENCE_PREFIX = "reference/"
 KEPT_PREFIX = "kept/"
 _ID_HEAD, _ID_VALUE_BYTES = b"\xd9\x24", 38
-"""The msgpack of a task's id as text."""
+"""The first bytes and the length of a task id that is serialized as a msgpack string."""
 
 
 def note_copy(state: MachineState, holder_seq: int, source_id: bytes, result: bytes) -> None:
-    """Note that a task has a copy of the result of one that may be deleted before it."""
+    """If `result` refers to a large result, keep the task `source_id` for as long as the holder exists."""
     if reference_in(result) is not None:
         restore_reference(state, holder_seq, source_id)
         state.write(Table.META, f"{REFERENCE_PREFIX}{holder_seq}", (holder_seq, source_id))
@@ -64,7 +66,7 @@ def release_dependencies(state: MachineState, seq: int, dependencies: tuple[byte
 
 
 def keep_named_task(state: MachineState, seq: int, number: int, value: bytes) -> None:
-    """Keep the task that a step's saved result names, if any."""
+    """If a step's result is a task id, keep retention from deleting that task while the step exists."""
     if len(value) == _ID_VALUE_BYTES and value.startswith(_ID_HEAD) and state.version >= KEPT_TASKS_VERSION:
         with suppress(BadRequest):
             if run_id := _find_run(state, from_text(value[len(_ID_HEAD) :].decode(errors="replace"))):
@@ -94,7 +96,7 @@ def restore_kept(state: MachineState, seq: int, slot: int, run_id: bytes) -> Non
 
 
 def release_kept(state: MachineState, seq: int, slot: int) -> None:
-    """Stop keeping the run in this slot of a task, if it has one."""
+    """Let retention delete the task that this one's step or dependency number `slot` has kept, if any."""
     if slot in (slots := state.kept.get(seq, {})):
         state.count_dependencies((slots.pop(slot),), -1)
         state.write(Table.META, f"{KEPT_PREFIX}{seq}/{slot}", None)

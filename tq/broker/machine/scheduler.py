@@ -23,7 +23,7 @@ from tq.broker.machine.versions import LONE_QUEUE_VERSION
 from tq.model.task import EXPIRED, IN_PROGRESS, lease_ms
 
 ENTRY_LEASES_MAX = 1_000
-"""From version 3, the leases that one entry grants. Ticks grant the rest."""
+"""The most leases that one entry grants, from version 3. Ticks grant the rest."""
 
 
 def assign_tasks(state: MachineState) -> None:
@@ -96,7 +96,7 @@ def _serve_all(
     overdue_max: int,
     running_max: int,
 ) -> int:
-    """Serve the woken groups, and return what is left of `overdue_max`."""
+    """Lease tasks to every group that has gained work or slots. Return what is left of `overdue_max`."""
     flow = state.flow
     free, prefetching = [], []
     for group in state.woken:
@@ -123,7 +123,7 @@ def _serve_all(
 
 
 def _has_choice(state: MachineState, group: ConsumerGroup) -> bool:
-    """Whether several of the group's queues have tasks. Otherwise the faster, plain loop will do."""
+    """Whether several of the group's queues have tasks. If not, a faster loop can lease them."""
     queues = (source.queue_type.queue for source in group.candidates.sources)
     first = next(queues, "")
     return state.version < LONE_QUEUE_VERSION or any(queue != first for queue in queues)
@@ -263,7 +263,7 @@ def _serve_keyed(
 
 
 def _await_slot(state: MachineState, group: ConsumerGroup) -> None:
-    """Let a group wait for a slot.
+    """Make the scheduler revisit a group in the next entry, once it may have a usable slot.
 
     Keep the group awake. Any free slot that it has was refused, so a tick would change nothing.
     """
@@ -305,7 +305,7 @@ def _dequeue_for_turn(state: MachineState, task: LiveTask) -> None:
 def _choose_host(
     state: MachineState, task: LiveTask, session: Session, placement: Placement | None
 ) -> Session | None:
-    """Choose where a task runs alone. `session` has a free slot, and is no worse for it than any other."""
+    """Choose the session on which a task will run alone. `session` is the fallback, and has a free slot."""
     host = isolation.choose_session(state, session.group)
     if host is None:
         return None

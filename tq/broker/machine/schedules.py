@@ -68,7 +68,7 @@ def decode_schedule_spec(row: object) -> ScheduleSpec:
 
 
 def run_size(spec: ScheduleSpec) -> int:
-    """The tasks, chains and groups that one run adds."""
+    """Return how many tasks, chains and groups one run of a schedule adds."""
     return len(spec.workflow) or 1
 
 
@@ -223,7 +223,7 @@ class ScheduleTable:
 
 
 def _backlog(state: MachineState, schedule: Schedule) -> int:
-    """Return 0 unless the latest run still waits for its first attempt."""
+    """Return the schedule's count of unstarted runs, which is 0 unless its latest run is one."""
     task = state.live_tasks.get(schedule.runs[0][1]) if schedule.runs else None
     if schedule.spec.workflow and task is not None and is_run(state, task):
         return 0 if has_started(state, task) else schedule.backlog

@@ -229,7 +229,10 @@ class Session:
 
     @property
     def offers_slots(self) -> bool:
-        """Whether tasks can wait for this session. A failover, which disconnects all, changes nothing."""
+        """Whether the worker has slots, or is only disconnected, and is not draining.
+
+        So a failover, which disconnects all workers, changes nothing.
+        """
         return (self.capacity > 0 or self.is_away) and not (self.is_draining or self.is_exiting)
 
     @property
@@ -283,7 +286,10 @@ class Session:
             self.is_isolating = False
 
     def update_availability(self) -> None:
-        """Update the group's masks. Call after anything changes that `can_lease` or `can_prefetch` reads."""
+        """Update whether the group sees this session as free.
+
+        Call when `can_lease` or `can_prefetch` may change.
+        """
         group, bit = self.group, 1 << self.position
         group.free = group.free | bit if self.can_lease() else group.free & ~bit
         group.prefetching = group.prefetching | bit if self.can_prefetch() else group.prefetching & ~bit

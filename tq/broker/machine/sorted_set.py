@@ -14,7 +14,7 @@ _last = itemgetter(-1)
 
 
 class SortedSet[Item: str | tuple[Any, ...]]:
-    """The items are in consecutive sorted chunks, none of which is empty."""
+    """A sorted set that keeps its items in consecutive chunks, none of which is empty."""
 
     __slots__ = ("_chunks",)
 

@@ -92,7 +92,10 @@ def _has_work_under_way(state: MachineState, task: LiveTask) -> bool:
 
 
 def change_task(state: MachineState, command: ChangeTask) -> TaskRef | TqError:
-    """Apply both changes or neither. `run_now` has no effect on a task that is already pending."""
+    """Change a waiting task's priority and due time, both or neither.
+
+    `run_now` leaves a pending task as it is.
+    """
     task_id = command.task_id
     task = state.live_tasks.get(task_id)
     if command.schedule_at_ms or command.shift_ms:

@@ -1,4 +1,4 @@
-"""Prefetched leases: resizing a session's allowance, confirming starts and returning unstarted tasks."""
+"""Commands about prefetch: changing a session's limit, confirming starts and returning unstarted tasks."""
 
 from collections.abc import Iterable
 
@@ -45,7 +45,10 @@ def confirm_started(state: MachineState, session: Session, leases: Iterable[tupl
 
 
 def _set_mode(state: MachineState, session: Session, leases: Iterable[tuple[bytes, int]], mode: int) -> None:
-    """Set the mode of these leases. The modes of a last attempt stay as they are."""
+    """Set whether these leases count as started or prefetched.
+
+    A last attempt that runs alone is unchanged.
+    """
     for task_id, token in leases:
         task = state.live_tasks[task_id] if session.held.get(task_id) == token else None
         if task is not None and task.lease is not None and mode != task.lease.mode <= ISOLATED:
@@ -72,7 +75,7 @@ def is_held_by_closed_key(state: MachineState, task: LiveTask) -> bool:
 
 
 def mark_suspect(task: LiveTask) -> TaskExtras:
-    """Isolate the task's later attempts, so that a crash can be attributed."""
+    """Mark a task as a possible cause of a crash, so its later attempts start apart from other tasks."""
     if task.extras is None:
         task.extras = TaskExtras()
     task.extras.is_suspect = True

@@ -44,7 +44,9 @@ from tq.model.ids import to_text
 from tq.model.task import Cause
 
 LAST_ATTEMPT_SUSPECTS_MAX = 32
-"""The largest session whose tasks are isolated for their last attempt. More would stall their queue.
+"""The most tasks that a lost session can have had for their last attempts to be isolated.
+
+More would stall their queue.
 
 From version 3 this matters only to sessions that claim tasks. In others, a last attempt runs alone.
 """
@@ -95,7 +97,10 @@ def _note_draining(state: MachineState, session: Session, is_draining: bool) -> 
 
 
 def _requeue_closed(state: MachineState, task_ids: list[bytes]) -> list[bytes]:
-    """Undo the undelivered leases whose key has closed since, and return the others."""
+    """Requeue the undelivered leases whose key has been paused or tripped since.
+
+    Return the other tasks' ids.
+    """
     tasks = sorted((state.live_tasks[task_id] for task_id in task_ids), key=_order)
     for task in tasks:
         if is_held_by_closed_key(state, task):
@@ -105,7 +110,7 @@ def _requeue_closed(state: MachineState, task_ids: list[bytes]) -> list[bytes]:
 
 
 def _review_revoked(state: MachineState, session: Session, listed: frozenset[tuple[bytes, int]]) -> None:
-    """End revoked leases, except those that are listed and count against a limit or may still save steps.
+    """End a reconnecting session's revoked leases, except those that still hold a limit or may save steps.
 
     Those are revoked again instead of reported as lost, because a worker need not settle a lost lease.
     A worker that runs durable tasks names its code.

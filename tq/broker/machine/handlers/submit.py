@@ -55,7 +55,7 @@ def submit_tasks(state: MachineState, command: SubmitTasks) -> Submitted | BadRe
 
 
 def foresee_submit(state: MachineState, now_ms: int, command: SubmitTasks) -> Submitted | None:
-    """Return the reply that one independent task would get first in the next entry, and change nothing."""
+    """Predict the reply to a submit of one simple task at the start of the next entry, or return None."""
     if len(command.tasks) != 1 or not _is_independent(state, spec := command.tasks[0]):
         return None
     now_ms = max(now_ms, state.clock_ms)
@@ -183,7 +183,7 @@ def _existing(state: MachineState, spec: TaskSpec, position: int) -> tuple[Exist
 
 
 def add_task(state: MachineState, spec: TaskSpec, member: Member | None = None) -> int:
-    """Create a task and return its state. Part of a workflow is created held."""
+    """Create a task and return its state. A member of a workflow is blocked until its parent starts it."""
     # Hot path: one unpacking is cheaper than reading the fields by name.
     (
         task_id,

@@ -18,16 +18,19 @@ from tq.broker.machine.state import MachineState
 from tq.model.task import PENDING
 
 PASSED_MAX = 64
-"""The last attempts that a group looks behind, for a task that shows whether a failing worker is broken."""
+"""The most last attempts that a group skips over, to find a task that can test a failing worker."""
 USUAL_FAILURES_MAX = 2
-"""The most failures that count as usual for a worker when workers are compared."""
+"""The most failures in a row that count as normal when workers are ranked for a retry."""
 
 _Rank: TypeAlias = tuple[int, int, bool]
-"""(failures that no attempt has outlasted, failures, whether a worker on its host fails). Lower is better."""
+"""A worker's rank for getting a retry, of which lower is better.
+
+It is (failures that no running attempt has outlasted, failures, whether a worker on its host fails).
+"""
 
 
 class _Standings:
-    """The sessions that may run one queue type, best first. Leases do not change their order."""
+    """The sessions that may run one task type in one queue, ranked by their recent failures, best first."""
 
     def __init__(self, state: MachineState, queue_type: ReadyQueue) -> None:
         self._state = state
@@ -63,7 +66,9 @@ class _Standings:
 
 
 class Placement:
-    """Answers the scheduler's questions during one entry."""
+    """Tells the scheduler, during one log entry, which workers a task should avoid because they keep
+    failing.
+    """
 
     def __init__(self, state: MachineState) -> None:
         self._state = state
@@ -73,9 +78,9 @@ class Placement:
         self._passed: list[LiveTask] = []
 
     def wake_groups(self) -> None:
-        """Wake the groups that were refused a task.
+        """Make the scheduler revisit the groups that serve a task type which some worker is failing.
 
-        Revisit what was refused, since the answers change with time and with other groups.
+        Whether they may have a task changes with time and with other groups.
         """
         for number in self._table.failing:
             queue_type = self._state.queue_types_by_number[number]
@@ -90,11 +95,11 @@ class Placement:
         return self.is_held(session, task) or self._is_retry(task)
 
     def refuses(self, session: Session, task: LiveTask, mode: int) -> bool:
-        """Whether the session must pass over the queue type that has this task at its front."""
+        """Whether a session must not get this task, because it is held for the type and no probe is due."""
         return self.is_held(session, task) and (mode != STARTED or not self._may_probe(session, task))
 
     def choose_session(self, session: Session, task: LiveTask) -> Session:
-        """Return a better session with a free slot for a retry, or else the given one."""
+        """Return a free session with fewer failures if the task is a retry, or else the given one."""
         if self.is_held(session, task) or not self._is_retry(task):
             return session
         return self._standings_of(task).find_better(session, is_free=True) or session
@@ -114,7 +119,7 @@ class Placement:
         return True
 
     def put_back(self) -> None:
-        """Return the tasks to their places. That wakes no group, or ticks would retry without a pause."""
+        """Put the tasks from `pass_over` back in their queues. It wakes no group, or ticks would spin."""
         woken = self._state.woken
         count = len(woken)
         while self._passed:

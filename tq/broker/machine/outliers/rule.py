@@ -1,4 +1,4 @@
-"""Decides when a worker is held for one queue type, and when it returns. Every function is pure.
+"""Decides when a worker is held for one task type, and when it is released. Every function is pure.
 
 1. A *peer* is another worker that offers slots for the queue type, is not held, and has failed fewer than
    FAILURES_MIN attempts in a row. It need not have completed any, because its first may take hours.
@@ -18,20 +18,23 @@ SUCCESSES_MIN = 2
 USUAL_FAILURES_MAX = 20
 """The longest run of failures that counts as usual. A longer one was an outage, not bad input."""
 FORGOTTEN_SUCCESSES = 100
-"""After this many successes in a row a record is dropped, and successes cost nothing again."""
+"""After this many successes in a row, a worker's failures are forgotten, and successes need no tracking."""
 PROBE_MS_MIN, PROBE_MS_MAX = 1_000, 60_000
 ALONE_MS = 30_000
 RESTART_MS = 360_000
-"""Longer than the five minutes for which Kubernetes delays a container that keeps exiting."""
+"""How soon after a failing worker has gone a new one counts as its restart.
+
+It is longer than the five minutes for which Kubernetes delays a container that keeps exiting.
+"""
 OUTLASTED_MS = 1_000
-"""An attempt is going well once it lasts this much longer than twice its worker's last failed one."""
+"""How much longer than twice its worker's last failed attempt one must run to count as going well."""
 
 NEVER, UNDECLARED, BY_BROKER, BY_SENDER = range(4)
 """Who retries a failure: nobody; the broker, had the task any retries; the broker; or a framework."""
 
 
 class Record(NamedTuple):
-    """The recent outcomes of one session for one queue type."""
+    """The recent outcomes of one worker session for one task type in one queue."""
 
     failures: int = 0
     """The number of failures in a row. While the worker is held, a single success does not end the run."""
@@ -39,20 +42,20 @@ class Record(NamedTuple):
     usual_failures: int = 0
     """The longest run of failures that has ended in a success."""
     retrier: int = NEVER
-    """Who retries: the highest value among the failures of this run."""
+    """Who retries the worker's present run of failures: the highest value, from NEVER to BY_SENDER."""
     failed_ms: int = 0
     failed_after_ms: int = 0
     """How long the last failed attempt ran."""
     error: str = ""
     votes: int = 0
-    """The lead of `error` in a Boyer-Moore majority vote."""
+    """The lead of `error` in a Boyer-Moore vote for the worker's commonest error."""
     probe_ms: int = 0
     """When the next probe is due, or 0 if the worker is not held."""
     probe_interval_ms: int = 0
     probe_id: bytes = b""
-    """The task of the latest probe."""
+    """The id of the task that the held worker last got as a probe."""
     alone_until_ms: int = 0
-    """When the hold ends unless another worker has come, or 0 while there is one."""
+    """When the worker stops being held unless another worker has come, or 0 while there is one."""
 
     @property
     def is_held(self) -> bool:
@@ -119,7 +122,10 @@ def outlasting_start_ms(record: Record, now_ms: int) -> int:
 
 
 def threshold_set_by(record: Record, *, has_outlasted: bool) -> int | None:
-    """Return the failures in a row at which another worker is held, or None if this one is no peer."""
+    """Return after how many failures in a row another worker is held, compared with this one.
+
+    Returns None if this one is too unhealthy to compare with.
+    """
     failures = 0 if has_outlasted else record.failures
     if record.is_held or failures >= FAILURES_MIN:
         return None
@@ -127,7 +133,7 @@ def threshold_set_by(record: Record, *, has_outlasted: bool) -> int | None:
 
 
 def judge(record: Record, threshold: int | None, undecided: int, now_ms: int) -> Record:
-    """Hold or return a worker that has just failed, or that is held.
+    """Hold or release a worker that has just failed, or that is held, and return its new record.
 
     threshold: the lowest that a peer sets, or None without a peer.
     undecided: its attempts that began no later than its failed ones, and still run. Failures are often
@@ -146,7 +152,7 @@ def judge(record: Record, threshold: int | None, undecided: int, now_ms: int) ->
 
 
 def judge_alone(record: Record, now_ms: int) -> Record:
-    """Judge a worker whose others have all gone. A held one is probed at once, in case it has recovered."""
+    """Decide on a worker when no other serves its task type. A held one is probed at once."""
     if not record.is_held or 0 < record.alone_until_ms <= now_ms:
         return judge(record, None, 0, now_ms)
     if record.alone_until_ms:

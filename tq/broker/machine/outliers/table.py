@@ -9,11 +9,11 @@ from tq.broker.machine.sorted_set import SortedSet
 OUTLIER_PREFIX = "outlier/"
 """Prefix of the META key of a record."""
 GONE = b""
-"""Stands for a session id. Its record says when the last failing worker of a queue type left."""
+"""A placeholder session id, whose record says when the last failing worker of a task type left."""
 
 
 class OutlierTable:
-    """A queue type is named by its number, and a session by its id.
+    """The failure records of worker sessions, by session id and the number of the queue and task type.
 
     records: by queue type and session. failing: the sessions among those whose last outcome was a failure.
     by_session, held: each session's queue types with a record, and those for which it is held.

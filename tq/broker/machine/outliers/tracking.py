@@ -17,7 +17,7 @@ from tq.messages import SettleItem
 from tq.model.task import Cause
 
 RECORDS_MAX = 1_000
-"""The queue types that are followed for one session, which bounds the work of closing it."""
+"""The most task types whose failures are tracked for one session, which bounds the work of closing it."""
 TYPES_SHOWN_MAX = 10
 
 
@@ -57,7 +57,7 @@ def note_success(state: MachineState, task: LiveTask, lease: Lease) -> None:
 
 
 def forget_unserved(state: MachineState, session: Session) -> None:
-    """Drop the records of the queue types that a session no longer serves, after it registers or closes."""
+    """Drop a session's failure records for the task types that it no longer serves."""
     is_open = session.session_id in state.sessions
     for number in sorted(state.outliers.by_session.get(session.session_id, ())):
         record = state.outliers.get(number, session.session_id)
@@ -69,7 +69,10 @@ def forget_unserved(state: MachineState, session: Session) -> None:
 
 
 def note_successor(state: MachineState, session: Session) -> None:
-    """Call for a new session. A worker that was killed still has a session, which has no slots."""
+    """Let a new session inherit suspicion from a failing worker that has just gone, whose restart it may be.
+
+    A worker that was killed still has a session, which has no slots.
+    """
     table = state.outliers
     for number in sorted(table.records)[:RECORDS_MAX]:
         record = rule.of_successor(table.get(number, GONE), state.clock_ms)
@@ -90,7 +93,7 @@ def forget_queue_type(state: MachineState, number: int) -> None:
 
 
 def judge_all(state: MachineState) -> None:
-    """Hold and return workers. Call after the entry's commands, and before its leases."""
+    """Decide which workers to hold or release. Call after the entry's commands, and before its leases."""
     table = state.outliers
     table.review_alone(state.clock_ms)
     for number, tokens in sorted(table.unjudged.items()):
@@ -137,7 +140,7 @@ def offering_sessions(state: MachineState, queue_type: ReadyQueue) -> Iterator[S
 
 
 def has_outlasted(state: MachineState, session: Session, queue_type: ReadyQueue, record: Record) -> bool:
-    """Whether the session runs an attempt of this queue type that has outlasted its failures."""
+    """Whether the session has run a task of this type for much longer than its failed ones took."""
     start_ms = rule.outlasting_start_ms(record, state.clock_ms) if record.failures else -1
     for task_id in session.held:  # oldest first
         task = state.live_tasks[task_id]
