@@ -61,7 +61,10 @@ def check_holder(
 
 
 def _is_same_call(sent: TaskSpec, running: Delivery, definition: Definition | None) -> bool:
-    """Equal calls may have different payloads, as with encryption, JSON or a keyword for a position."""
+    """Whether a send has the same arguments as the running task.
+
+    Equal calls may have different payloads, as with encryption, JSON or a keyword for a position.
+    """
     if definition is None or sent.payload == running.payload:
         return sent.payload == running.payload
     if definition.batch is not None:  # the delivery is that of the whole batch

@@ -41,7 +41,7 @@ class Backpressure:
         self._is_near_stall = is_near_stall
         self.backlog_bytes = 0
         self.stored_bytes = 0
-        """The total that the store has taken."""
+        """The total bytes that the store has written."""
         self.holds_large_writes = False
         self.holds_entries = False
         self._unchecked_bytes = 0
@@ -58,7 +58,7 @@ class Backpressure:
 
     @property
     def behind_s(self) -> float:
-        """The total time for which it has been behind."""
+        """The total time for which the store has been behind with its writes."""
         return self._behind_s
 
     def on_queued(self, size: int) -> None:

@@ -67,9 +67,12 @@ class Subscription:
         self._is_closed = False
         self.task_id = task_id
         self.is_lagged = False
-        """The queue overflowed. The subscriber gets no more events and should be disconnected."""
+        """Whether the queue has overflowed.
+
+        The subscriber then gets no more events, and should be disconnected.
+        """
         self.missed = False
-        """Some events after `since` are no longer retained."""
+        """Whether some events after `since` were no longer retained, so the subscriber has missed them."""
 
     def take(self, max_events: int) -> list[BrokerEvent]:
         """Remove and return up to `max_events`, oldest first."""

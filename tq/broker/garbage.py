@@ -53,7 +53,7 @@ def tune_collector() -> None:
 
 
 def drop_tracebacks(error: BaseException | None) -> None:
-    """Call for an error that has been answered. It also applies to the errors that led to this one.
+    """Drop the tracebacks of an error that has been answered, and of the errors that led to it.
 
     A frame that refers to the error forms a cycle with it, which would keep the request and its connection.
     """

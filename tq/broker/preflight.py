@@ -12,7 +12,10 @@ from tq.errors import StoreDamaged, Unsupported
 
 
 def check(config: BrokerConfig, *, is_starting: bool) -> None:
-    """Raise ConfigProblems with every finding. A start leaves out what it is about to find by itself."""
+    """Raise ConfigProblems with everything that would stop this broker from starting.
+
+    is_starting: leave out the checks that the start itself is about to make.
+    """
     checks: list[Callable[[BrokerConfig], object]] = [_check_platform, _check_certificates, _check_raft_files]
     if not is_starting:
         checks.append(_check_data_dir if config.backend.kind == "native" else _check_stackduck)

@@ -72,11 +72,11 @@ SCHEDULE_STOPS_MAX = 100
 
 AnyTask = TaskFunction[Any, Any, Any]
 type CallPlain = Callable[[Callable[[], AttemptResult]], Coroutine[Any, Any, AttemptResult]]
-"""Calls a sync function outside any running event loop, in a copy of the context."""
+"""A function that calls a sync handler outside any running event loop, in a copy of the context."""
 
 
 class _Drain(NamedTuple):
-    """What the runs of one drain share."""
+    """The state that all task runs of one `drain` call share."""
 
     claimer: Claimer
     call_sync: CallPlain
@@ -181,18 +181,18 @@ class AppUnderTest:
             warnings.warn(f"the schedule {name!r} was not started: {reason}", stacklevel=3)
 
     def schedules_of(self, app: App) -> AppSchedules:
-        """Replaces `App.schedules`."""
+        """Stand in for `App.schedules` during a test, and serve the App."""
         self.serve(app)
         return AppSchedules(app)
 
     def client_of(self, connection: AppConnection) -> Client:
-        """Replaces `App.client`."""
+        """Stand in for `App.client` during a test, with a client of the in-memory broker."""
         self._replay_checks.before_request()
         self._connect(connection)
         return self._client_with(connection.encryption)
 
     def async_client_of(self, connection: AppConnection) -> AsyncClient:
-        """Replaces `App.async_client`, with one client per event loop."""
+        """Stand in for `App.async_client` during a test, with one client per event loop."""
         self._replay_checks.before_request()
         self._connect(connection)
         clients = self._async_clients.setdefault(asyncio.get_running_loop(), {})
@@ -394,7 +394,7 @@ class AppUnderTest:
     ) -> list[Sent]:
         """Run the tasks that are due.
 
-        timers: moves the clock. While runs are kept, this drain goes on from timer to timer itself.
+        timers: moves the clock. While warm runs wait, this drain goes on from timer to timer itself.
         """
         earlier = len(self._failures)
 
@@ -521,7 +521,10 @@ class AppUnderTest:
         raise RuntimeError(f"{RUNS_MAX} tasks have run and there are more: does one send itself?")
 
     def _code_of(self) -> str:
-        """Return the `Register.code`. If a task has another function now, parked tasks resume."""
+        """Return the code version to register with.
+
+        It changes if a task's function does, so parked tasks resume.
+        """
         functions = {name: definition.function for name, (_, definition) in self._own_registry().items()}
         if any(self._served.get(name, each) is not each for name, each in functions.items()):
             self._deploys += 1

@@ -39,7 +39,9 @@ NAME = "tq.testing"
 
 
 class Claimer:
-    """Registers anew for each claim, because the last task may have used a new App or queue.
+    """Claims the tasks that `tq_app` runs.
+
+    It registers anew each time, because the last task may have used a new App or queue.
 
     It sends no heartbeats, and so asks for the longest interval. If a task advances the clock beyond even
     that, the broker closes the session and takes back its tasks, and nothing is left to report.

@@ -19,14 +19,14 @@ from tq.model.task import Cause
 from tq.worker.results import AttemptResult
 
 BLOCKING_RUNS_MAX = 3
-"""The most kept `def` runs. Each takes a part of the stack, or one of the executor's few threads."""
+"""The most warm runs of `def` tasks under `tq_app`. Each takes part of the stack, or one of few threads."""
 
 type Block = Callable[[Future[bool]], bool]
-"""Waits for a future in a sync handler, while the drain goes on."""
+"""A function that waits for a future in a sync handler, while the drain goes on."""
 
 
 class KeptRun:
-    """Implements `Warmth` for one run."""
+    """Keeps one run open through its waits under `tq_app`. Implements `Warmth`."""
 
     duration_ms = sys.maxsize
     is_declared = has_real_clock = False
@@ -101,7 +101,7 @@ class KeptRun:
 
 
 class KeptRuns:
-    """The runs that wait during one drain. Those of `def` tasks can continue only last in, first out."""
+    """The warm runs that wait during one drain. Those of `def` tasks can continue only last in, first out."""
 
     def __init__(self, block: Block, owners: dict[bytes, KeptRuns]) -> None:
         """Start without runs.

@@ -20,7 +20,7 @@ class Stubs:
         self._functions: dict[str, Callable[..., Any]] = {}
         self._replacements: dict[tuple[Definition, int], Definition] = {}
         self._unknown = App()
-        """Has the stubs of the names that no App of the test declares."""
+        """An App that holds the stubs of the task names which no App of the test declares."""
         self._failures: list[BaseException] = []
 
     @property

@@ -45,7 +45,9 @@ class _WaitPrinter(logging.Handler):
             os.write(self._descriptor, f"\ntq_app: {text}\n".encode(errors="backslashreplace"))
 
     def _last_error_of(self, task_id: str) -> str:
-        """Use a new client, because the one that warns is in the middle of a call."""
+        """Return a task's last error, with a new client, because the one that warns is in the middle of a
+        call.
+        """
         with suppress(TqError), Client(self._address(), timeout=LOOKUP_S) as client:
             return waits.last_error_of(client.get_task(task_id))
         return ""

@@ -38,10 +38,10 @@ if TYPE_CHECKING:
 
 ExecutorKind = Literal["auto", "async", "thread", "process"]
 _MSGPACK_PREFIXES = (b"\x92", b"\xdc", b"\xdd")
-"""First byte of a two-element msgpack array. JSON starts with none of these."""
+"""The possible first bytes of a two-element msgpack array. JSON starts with none of these."""
 FALLBACK_NAME = OTHER_TYPES
 CALL_SHAPES_MAX = 256
-"""Valid combinations of arguments remembered per task. Further ones are checked on every send."""
+"""How many valid shapes of arguments are cached per task. Further ones are checked on every send."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -87,7 +87,7 @@ class Definition:
     _results: ResultReader | None = None
     parks: bool = False
     _parks_on_deploys: bool = True
-    """Whether neither the task nor its App was given `on_exhausted`."""
+    """Whether the task parks on a failure after a deploy, because nobody has set `on_exhausted`."""
     _warm_ms: int | None = None
     """The task's `keep_warm`, in milliseconds."""
 
@@ -104,7 +104,7 @@ class Definition:
         return parameters_of(self.function) if self.batch is None else item_parameters(self.sent_function)
 
     def declared_parameters(self, encryption: object | None) -> Parameters:
-        """Return what a worker tells the broker. Encryption hides the defaults, as it does the arguments."""
+        """Return the parameters that a worker tells the broker. Encryption hides their defaults."""
         return self.parameters if encryption is None else self.parameters.without_defaults()
 
     @cached_property
@@ -122,7 +122,9 @@ class Definition:
 
     @cached_property
     def restore_result(self) -> Restore | None:
-        """What gives a decoded result the tuples that are annotated, if any are."""
+        """A function that turns a decoded result's lists into the annotated tuples, or None if there are
+        none.
+        """
         return None if self.is_raw else tuple_restorer(self.returned_hint)
 
     def unpack_result(self, data: bytes, types: ValueTypes) -> object:
@@ -254,7 +256,9 @@ class Definition:
 
     @property
     def sent_function(self) -> Callable[..., object]:
-        """A function with the signature of one send."""
+        """A function whose signature is that of one send: the task's own, or for a batch handler one
+        item's.
+        """
         return self.function if self.batch is None else item_function(self.function)
 
     @cached_property
@@ -392,7 +396,10 @@ def _check_no_arguments(name: str, function: Callable[..., object]) -> None:
 
 
 def lane_of(name: str, kind: str, is_coroutine: bool) -> str:
-    """Resolve `kind` to an executor. Raises BadRequest if it is unknown or cannot run the function."""
+    """Return the executor that runs a task of this `kind`.
+
+    Raises BadRequest if it is unknown or unsuitable.
+    """
     if kind not in get_args(ExecutorKind):
         raise BadRequest(f"task {name!r}: kind {kind!r} is not one of {', '.join(get_args(ExecutorKind))}")
     if kind == "auto":

@@ -58,7 +58,7 @@ class ExternalSender[**P, R](Sender[P, R]):
     def _signature(
         self, args: Sequence[object], kwargs: dict[str, object], *, takes_input: bool
     ) -> Signature[R]:
-        """Serialize a call for a workflow.
+        """Serialize a call of an external task for a workflow.
 
         A previous result is the handler's `ctx.previous`, and also a first argument that is left out.
         """

@@ -81,7 +81,7 @@ class FlowOptions(NamedTuple):
         return call._replace(task=task, has_priority=True)
 
     def _under(self, own: dict[str, str]) -> dict[str, str]:
-        """Add the flow's metadata to a member's. Raises BadRequest if that is too much."""
+        """Merge the workflow's metadata under a member's own. Raises BadRequest if the total is too large."""
         if not (own and self.metadata):
             return own or dict(self.metadata or {})
         return Task("member", metadata={**self.metadata, **own}).spec_with(b"").metadata

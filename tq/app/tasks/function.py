@@ -384,7 +384,7 @@ class TaskFunction[**P, C, R](Sender[P, R]):
 
 
 class _DirectCoroutine:
-    """Awaits a directly called task with `current()` available."""
+    """Wraps the coroutine of a directly called async task, so that `current()` works while it is awaited."""
 
     def __init__(self, task: tuple[str, str], coroutine: Coroutine[Any, Any, object]) -> None:
         self._task, self._coroutine = task, coroutine

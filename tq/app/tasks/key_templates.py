@@ -22,7 +22,7 @@ _DEFAULT_REPR = re.compile(r" object at 0x[0-9a-fA-F]+>")
 
 
 class KeyTemplates:
-    """The flow control and `unique` of one set of options."""
+    """Fills a task's key templates, for its flow control and `unique`, from the arguments of each call."""
 
     def __init__(
         self, name: str, signature: inspect.Signature, options: SubmitOptions, encryption: Encryption | None
@@ -120,7 +120,10 @@ class KeyTemplates:
 
     @cached_property
     def input_problem(self) -> str:
-        """Why the first argument cannot be a previous result, which the sender does not know; or empty."""
+        """Why the task cannot take a chain's previous result: a key template needs that argument.
+
+        Else empty.
+        """
         first = next(iter(self._signature.parameters), "")
         keys = [("key", template) for template in (*self._templates.values(), self._unique or "")]
         for option, template in (*keys, *self._others):
@@ -189,7 +192,10 @@ class KeyTemplates:
 
 
 class _OrderedFormatter(Formatter):
-    """Formats equal sets and dicts alike. The order of a set of strings differs between processes."""
+    """A string formatter that gives equal sets and dicts the same text, whatever their order.
+
+    The order of a set of strings differs between processes.
+    """
 
     def get_field(self, field_name: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> tuple[Any, Any]:
         value, name = super().get_field(field_name, args, kwargs)

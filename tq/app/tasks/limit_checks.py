@@ -18,7 +18,9 @@ class LimitChecks:
 
     def __init__(self) -> None:
         self._first: dict[tuple[type, str, str], tuple[str, Concurrency | Rate]] = {}
-        """The first task type and limit, by the limit's class, name and key without its parameters."""
+        """The first task type and limit that were declared, by kind of limit, name and key without
+        parameters.
+        """
 
     def check(self, definition: Definition) -> None:
         task, options = definition.name, definition.options

@@ -30,7 +30,7 @@ from tq.model.task import DEFAULT_QUEUE, FlowSpec, Limit, TaskSpec
 
 
 class _Omitted(int):
-    """A default that differs from the same number given by the caller, also after a copy."""
+    """A default number that can be told from the same number given by the caller, even after a copy."""
 
 
 _OMITTED_CAP = _Omitted(DEFAULT_CAP_S)
@@ -159,7 +159,7 @@ class SubmitOptions:
     unique: str | None = None
     breaker: Breaker | None = None
     _omits_queue: bool = False
-    """The task is external and names no queue, so the one that its workers declare applies."""
+    """Whether the task is external and names no queue, so that the one which its workers declare applies."""
 
     def merged(self, changes: OptionChanges) -> SubmitOptions:
         """Return a copy with `changes` applied. Raises BadRequest for an unknown option."""
@@ -256,7 +256,7 @@ def parks_when_exhausted(on_exhausted: object) -> bool:
 
 
 def warm_ms_of(keep_warm: Duration | None) -> int | None:
-    """Return the option in milliseconds. Raises BadRequest unless it is None or at most an hour."""
+    """Convert `keep_warm` to milliseconds. Raises BadRequest unless it is None or at most an hour."""
     if keep_warm is None:
         return None
     if (ms := duration_ms(keep_warm, "keep_warm")) > WARM_MS_MAX:

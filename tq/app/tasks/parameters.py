@@ -23,7 +23,10 @@ _SECRET_VALUE = re.compile(
 
 
 def parameters_of(function: Callable[..., object]) -> Parameters:
-    """Return UNKNOWN if the function has no positional parameter or default, or too many or too long ones."""
+    """Return a function's parameter names and defaults, for the broker to show arguments by name.
+
+    Returns UNKNOWN if it has no positional parameter or default, or too many or too long ones.
+    """
     outer = signature_of(function, follow_wrapped=False).parameters.values()
     inner = signature_of(function).parameters.values()
     is_hidden = not any(each.kind in _POSITIONAL for each in outer) and list(outer) != list(inner)

@@ -98,7 +98,7 @@ def upload_calls[R](calls: Iterable[Prepared[R]]) -> None:
 
 
 def check_calls[R](sender: AppConnection, calls: Sequence[Prepared[R]], sent_with: str) -> None:
-    """Note a plain send, and apply `check_task` to the calls that other Apps have prepared."""
+    """Check prepared calls before a bulk submit: that a replay may send them, and that other Apps' fit."""
     plain = (call.draft for call in calls if call._has_random_id and not _keeps_key(call.draft))
     if (task := next(plain, None)) is not None:
         note_plain_send(task.task_type)

@@ -23,7 +23,7 @@ R_co = TypeVar("R_co", covariant=True)
 
 
 class UniqueCall(ABC, Generic[R_co]):
-    """The part of a `Signature` that stands for a running task."""
+    """The methods of `Signature` that signal or ask the task which holds its unique key."""
 
     __slots__ = ()
 

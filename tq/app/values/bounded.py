@@ -1,4 +1,4 @@
-"""Serializes a value as a step's is, but stops at a limit, and refuses what would not arrive as it is."""
+"""Serializes a value within a size limit, and refuses any part that would not be restored as it is."""
 
 import sys
 from collections.abc import Callable, Iterable

@@ -31,7 +31,9 @@ _OWN_LINE = (
     r"ReplayFailed: |(?:tq\.[\w.]+\.)?(?:BadRequest|Fatal|RetryLater): (?:{}|step '[^'\n]*'): "
     r"(?:cannot (?:serialize|deserialize a value|decrypt a)|a value is encrypted with the key)"
 )
-"""tq's errors about a value that it cannot read or write. They leave out the value."""
+"""Matches the first lines of tq's errors about unreadable values, which quote no value and need no
+encryption.
+"""
 
 
 def encrypt_error(error: str, cause: int, task_name: str, encryption: Encryption | None) -> str:
@@ -57,7 +59,7 @@ def encrypt_error(error: str, cause: int, task_name: str, encryption: Encryption
 
 
 def encrypt_key(key: str, encryption: Encryption) -> str:
-    """Equal keys stay equal, until the `hash_key` changes."""
+    """Encrypt a breaker's key deterministically, so equal keys stay equal until the `hash_key` changes."""
     return fit_key(KEY_PREFIX + encrypt_text(key, encryption, is_deterministic=True))
 
 

@@ -49,7 +49,7 @@ _TEXT = re.compile(r"(?:\[encrypted:[\w-]+\]\n\n)?\[encrypted:([\w-]+)\]|encrypt
 Of two in a row, the second includes the first. See `tq.app.values.encrypted_text`.
 """
 _VALUE, _CALL = b"v", b"c"
-"""The first byte of a plaintext."""
+"""The first byte of a plaintext, which says whether it is a single value or a call."""
 
 
 class DecryptionFailed(BadRequest):
@@ -184,7 +184,7 @@ def warn_if_digests_will_change(encryption: Encryption) -> None:
 
 
 class _Key:
-    """The check value tells a different key with the same id from a changed value."""
+    """One encryption key, with a check value that tells a wrong key of the same id from a changed value."""
 
     __slots__ = ("_check", "_cipher", "_id")
 
@@ -278,7 +278,7 @@ def _decrypt_items(items: list[bytes], encryption: Encryption | None) -> bytes:
 
 
 def _decrypt_value(stored: bytes, keys: Mapping[str, _Key]) -> tuple[bytes, bytes]:
-    """Return the kind and the data."""
+    """Decrypt one stored value, and return its kind, _VALUE or _CALL, and its data."""
     try:
         key_id, body = msgpack.unpackb(stored[len(ENCRYPTED_PREFIX) :])
     except ValueError, TypeError:

@@ -33,7 +33,10 @@ _SAVED_MODULES = {
     "tq.app.values.offload": "tq.app.offload",
     "tq.app.values.without_pydantic": "tq.app.plain_values",
 }
-"""The first module of each moved exception, which its saved form keeps so that every release restores it."""
+"""The former module of each exception class that tq has moved.
+
+Its saved form keeps that name, so that every release can restore it.
+"""
 
 
 def types_of(cls: type[BaseException], types: ValueTypes) -> ValueTypes:

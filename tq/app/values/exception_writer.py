@@ -31,11 +31,16 @@ from tq.model.payloads import holds_secret
 DEPTH_MAX = 8
 """How deep causes and exceptions inside other exceptions are followed."""
 TEXT_CHARS_MAX = 1_000
-"""The longest text that replaces an argument that cannot be saved."""
+"""The longest text that stands in for an exception's argument that cannot be saved."""
 SMALL_BYTES_MAX = 256
-"""Values up to this size are saved first, then those of four times the size, and so on."""
+"""The size up to which an exception's values are saved first.
+
+Then come those four times as large, and so on.
+"""
 WORK_FACTOR = 8
-"""With the values that turn out not to fit, a writer serializes at most this multiple of its size."""
+"""The most that is serialized for one exception, as a multiple of its size limit, counting discarded
+values.
+"""
 
 VALUE, EXCEPTION, NESTED, RESPONSE = "value", "exception", "nested", "response"
 TOO_LARGE = "was too large to save"
@@ -43,7 +48,7 @@ SECRET = "holds a secret, as in a URL, so only a calling task gets it"  # noqa: 
 ATTACHED = "is the data that Python attached, which is never saved"
 
 _ITEM_BYTES = 16
-"""What an item takes beside its contents."""
+"""The bytes that a saved value of an exception takes in addition to its contents."""
 _ENTRY_BYTES = 72
 """The room for each argument and attribute, so that its name and the cause of its loss always fit."""
 _RECORD_BYTES = 64
@@ -54,7 +59,7 @@ type Record = dict[str, Any]
 
 
 class _Secret(Exception):
-    """A value holds what readers of a task must not see."""
+    """Raised while saving an exception if a value holds a secret that readers of the task must not see."""
 
 
 def safe_text(value: object, chars_max: int = TEXT_CHARS_MAX) -> str:

@@ -174,7 +174,7 @@ class ExceptionReader:
 
 
 class _WithExceptions(ValueTypes):
-    """Decodes as other types do, and also the exceptions inside a value."""
+    """The available classes for decoding a value, extended to restore the exceptions inside it."""
 
     _types: ValueTypes
     _restore: Callable[[Any], BaseException]

@@ -16,18 +16,18 @@ A class that is defined in a function is new in each call, and must not be kept 
 """
 PLAIN_ATTRIBUTE = "_tq_failure"
 LOST_ATTRIBUTE = "_tq_lost"
-"""Maps each attribute that a restored exception lacks to the cause."""
+"""The attribute of a restored exception that maps each attribute it lacks to the reason."""
 UNKNOWN_NAMES = "*"
-"""Stands, among the lost attributes, for those whose names are lost too."""
+"""The key, among a restored exception's lost attributes, for those whose names are lost too."""
 SHARED_NAMES = ("status", "cause", "error", "text", "code", "outcome", "leader", "retry_after_ms")
-"""The attributes of TaskFailed that give way to the exception's."""
+"""The attributes of TaskFailed that the task's own exception overrides, if it has them."""
 STAND_IN = "_tq_is_stand_in"
-"""Marks the classes that tq makes under the name of another, so that no saved name leads to one."""
+"""The attribute that marks a class which tq has made under another's name, so no saved name finds it."""
 ARGS = vars(BaseException)["args"]
 
 
 class Incomplete:
-    """The first base of a class whose instances refuse to give another value for a lost attribute."""
+    """A base class for restored exceptions that lack attributes. Reading a lost one gives no other value."""
 
     __slots__ = ()
 
@@ -51,7 +51,10 @@ class Incomplete:
 
 
 class TypedFailure(Incomplete, Exception):
-    """The first base of a typed failure. It hides the exception's members that would break tq's."""
+    """The first base of a `TaskFailed` that is also an instance of the task's own exception class.
+
+    It hides the exception's members that would break tq's.
+    """
 
     __eq__, __hash__, __setattr__ = Exception.__eq__, Exception.__hash__, Exception.__setattr__
     task_status, task_cause = TaskFailed.task_status, TaskFailed.task_cause
@@ -125,7 +128,7 @@ def defines(cls: type, name: str) -> bool:
 
 
 def untyped[E: BaseException](error: E) -> E | TaskFailed:
-    """Return a typed failure as a plain one with the same marks, and any other exception as it is.
+    """Strip the task's own exception class from a `TaskFailed`. Return any other exception as it is.
 
     What tq does with an uncaught failure must not depend on the other task's exception.
     """

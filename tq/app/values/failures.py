@@ -33,13 +33,18 @@ from tq.errors import TaskFailed, TqError
 from tq.model.limits import EXCEPTION_BYTES_MAX
 
 RECORD_BYTES_MAX = (EXCEPTION_BYTES_MAX * 7 // 8, EXCEPTION_BYTES_MAX * 3 // 8, EXCEPTION_BYTES_MAX // 8, 0)
-"""The sizes to try for a saved exception. The next is tried if the whole, with its secrets, is too large."""
+"""The size limits to try in turn for a saved exception, until it fits together with its secrets."""
 _OWN_MEANING = (TimeoutError, TqError, Snooze, RetryLater, StopIteration, StopAsyncIteration, ExceptionGroup)
-"""The exception classes that mean something else around a call or a wait."""
+"""The exception classes that a child's failure never takes on, since they mean something else to its
+caller.
+"""
 
 
 def pack_failure(error: BaseException, types: ValueTypes, encryption: Encryption | None) -> bytes:
-    """Return the `SettleItem.exception` for what has left a task. It is empty if there is nothing to save."""
+    """Serialize the exception that has failed a task, for `SettleItem.exception`.
+
+    Empty if there is none to save.
+    """
     while isinstance(error, BaseExceptionGroup) and len(error.exceptions) == 1:
         error = error.exceptions[0]
     error = untyped(error)
@@ -87,7 +92,7 @@ def _without_state(cause: str) -> Record:
 
 
 def _difference(whole: Record, public: Record) -> Record:
-    """Return what `_whole_record` needs to restore the first record from the second."""
+    """Return how the full saved form of an exception differs from the public one, which has no secrets."""
     changed = {key: whole.get(key) for key in (*whole, *public) if whole.get(key) != public.get(key)}
     attributes = {
         name: item for name, item in whole["attributes"].items() if item != public["attributes"].get(name)

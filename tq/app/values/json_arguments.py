@@ -151,7 +151,9 @@ class JsonArguments:
         return self._convert(next(iter(self._signature.parameters), ""), value, self._from_sdk)
 
     def unmet_class(self, value: Any) -> type | None:
-        """Return the class of the first parameter, if the value is an object or string in its place."""
+        """Return the class of the first parameter if the value is a plain object or string instead, or else
+        None.
+        """
         hint = self._hints.get(next(iter(self._signature.parameters), ""))
         if type(value) in (dict, str) and isinstance(hint, type):
             with suppress(TypeError):  # Any, a TypedDict or a Protocol

@@ -26,7 +26,7 @@ class ResultReader:
         self._client = client
 
     def restore(self, data: bytes, deadline: Deadline) -> bytes:
-        """Replace a reference by its result, which blocks.
+        """Replace the reference to a large result by the result, read from the broker. Blocks.
 
         Raises OffloadFailed, with which a worker parks the task.
         """

@@ -7,7 +7,10 @@ CACHE_BYTES_MAX = OFFLOADED_BYTES_MAX
 
 
 class ObjectCache:
-    """Drops the least recently used first. An object's name is its hash, so no entry is ever stale."""
+    """A cache of offloaded objects that drops the least recently used.
+
+    Names are hashes, so none is ever stale.
+    """
 
     def __init__(self) -> None:
         self._objects: dict[bytes, bytes] = {}

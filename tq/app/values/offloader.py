@@ -52,7 +52,10 @@ class Offloader:
             self._write_finished_work(objects, limit, limit.attempt)
 
     def check_writable(self, attempt: RunningTask) -> None:
-        """Call before the handler of a task in `unwritten`, so that its work is not lost a second time."""
+        """Check that the store accepts writes, before rerunning a task whose result could not be written.
+
+        Its work would otherwise be lost a second time.
+        """
         self._write({sha256(_PROBE).digest(): _PROBE}, TransferTime(attempt))
         self.unwritten.pop(attempt.delivery.task_id, None)
 

@@ -12,7 +12,7 @@ _MARKS = ("__dataclass_fields__", "__attrs_attrs__", "__pydantic_validator__", "
 
 
 class Member(NamedTuple):
-    """A parameter of a task, or a field of a record."""
+    """The description of one parameter of a task, or one field of a record."""
 
     hint: Any
     is_optional: bool = False

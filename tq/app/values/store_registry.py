@@ -43,7 +43,7 @@ _FORGET = f"`tq-admin kv delete {KEY}`"
 
 
 class StoreRegistry:
-    """The record of one App's namespace. Its methods block."""
+    """Records at the broker which object stores an App's namespace has used. Its methods block."""
 
     def __init__(self, client: Callable[[], Client]) -> None:
         self._client = client

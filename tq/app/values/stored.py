@@ -20,7 +20,7 @@ _ANY_PREFIX = ENCRYPTED_PREFIX.removesuffix(b"Encrypted")
 
 
 class ValueOwner(Protocol):
-    """An App, or something that has its settings."""
+    """The encryption and offload settings of an App, or of anything else that has them."""
 
     @property
     def encryption(self) -> Encryption | None: ...
@@ -64,7 +64,10 @@ def to_stored(
 
 
 def from_stored(data: bytes, owner: ValueOwner, deadline: Deadline = None) -> bytes:
-    """Return what the broker would deliver without either. Raises OffloadFailed or DecryptionFailed."""
+    """Undo offloading and encryption, to get the serialized value.
+
+    Raises OffloadFailed or DecryptionFailed.
+    """
     if data.find(_ANY_PREFIX) < 0 and owner.encryption is None:
         return data
     if (results := owner._results) is not None:
@@ -75,12 +78,12 @@ def from_stored(data: bytes, owner: ValueOwner, deadline: Deadline = None) -> by
 
 
 def is_large(data: bytes, owner: ValueOwner) -> bool:
-    """Whether `to_stored` blocks."""
+    """Whether a serialized value would be offloaded, so that `to_stored` blocks."""
     return owner.offload is not None and len(data) > owner.offload.above
 
 
 def needs_download(data: bytes, owner: ValueOwner) -> bool:
-    """Whether `from_stored` may block."""
+    """Whether a stored value may refer to an object or a large result, so that `from_stored` may block."""
     return data.find(REFERENCE_PREFIX) >= 0 or (owner.offload is not None and OFFLOADED_PREFIX in data)
 
 

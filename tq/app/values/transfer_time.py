@@ -21,11 +21,11 @@ LATE_SECONDS = 5.0
 """How long a cancelled attempt still waits for a transfer, to save finished work."""
 TICK_SECONDS = 0.1
 EXTEND_SECONDS = 1.0
-"""The largest piece in which an attempt gets back the time that it has waited."""
+"""The most by which an attempt's deadline is extended at once, to make up for waiting on a transfer."""
 AT_ONCE_MIN, AT_ONCE_MAX, AT_ONCE_BYTES = 2, 16, 20 * 1024 * 1024
 
 _write_sizes: dict[object, int] = {}
-"""The writes that are being waited for. They share a link."""
+"""The size of each write that is being waited for. They share the bandwidth, so each gets more time."""
 
 
 class TransferTime:

@@ -15,7 +15,7 @@ _MAPS = (dict, abc.Mapping, abc.MutableMapping)
 
 
 class NeedsPydantic(BadRequest):
-    """The value has to be converted to a class."""
+    """Raised if a value must be converted to a class, which needs pydantic."""
 
 
 def convert_plain(name: str, hint: Any, value: Any) -> Any:

@@ -19,15 +19,18 @@ from tq.messages import Reply
 from tq.protocol.operations import Idempotency, Resource, requests_where
 
 LARGE_BYTES = 128 * 1024
-"""The smallest write that must wait at the gate."""
+"""The size from which a write counts as large, and must take turns with the other large ones."""
 LARGE_BYTES_WHILE_BEHIND = 16 * 1024
 WINDOW_BYTES = 8 * 1024 * 1024
-"""The bytes of large writes in flight, enough to keep the log busy.
+"""The most bytes of large writes in flight, which is enough to keep the log busy.
 
 A cloud volume writes them in about a third of a second.
 """
 GATED = requests_where(lambda op: Resource.NEW_DATA in op.uses and op.idempotency is Idempotency.SAFE_WRITE)
-"""The writes that carry new data. The unsafe ones only name stored tasks, and may take many log entries."""
+"""The request types that must take turns if they are large: the writes that carry new data.
+
+Those that are unsafe to repeat only name stored tasks, and may take many log entries.
+"""
 
 
 class BulkGate:

@@ -14,9 +14,9 @@ class FilePlan(NamedTuple):
     """How many descriptors a broker needs, and how many its optional connections get."""
 
     needed: int
-    """The descriptors that the store, full ports and the whole reserve need."""
+    """The descriptors needed for the store, all ports at their limits, and the reserved connections."""
     wanted: int
-    """The soft limit to ask for."""
+    """The soft limit on open files to ask for."""
     reserve: int
     """The extra connections for workers and tq-admin at a full TCP port."""
     idlers: int

@@ -31,21 +31,24 @@ DEFAULT_RESERVE_BYTES = 1024 * MIB
 """The default disk reserve. It is capped at a third of the file system, so small volumes remain usable."""
 WARNING_FACTOR = 2
 LEASE_FLOOR, RESULT_FLOOR = 3 / 4, 1 / 2
-"""The shares of the reserve, or of the default if that is less, at which leasing stops and results wait."""
+"""The shares of the disk reserve at which leasing stops, and at which results must wait.
+
+They are shares of the default reserve if that is smaller.
+"""
 SMALL_BYTES = 64 * 1024
-"""The largest write that may use half of the space left below the floor, so that most tasks can end."""
+"""The largest result that may still use half of the space left once results wait, so most tasks can end."""
 COPIES = 4
 """How many copies of new data the disk must hold.
 
 For a while, new data is in a log and in a table file of both the journal and the store.
 """
 NEAR_BYTES = 2048 * MIB
-"""How close to the reserve the disk must be for requests to be weighed.
+"""How close to its reserve the disk must be before each request's size is checked.
 
 It is more than all requests in flight can write.
 """
 UNMEASURED_S = 0.1
-"""How long after its reply a request's data may be missing from a measurement."""
+"""How long after its reply a request's data may still be missing from the measured free space."""
 MEASURE_INTERVAL_MS = 20
 """How long a measurement is reused. Submits would otherwise cost a system call each."""
 POLL_S = 1.0
@@ -82,9 +85,9 @@ class DiskReserve:
         self._result_floor_bytes = int(min(self.reserve_bytes, default) * RESULT_FLOOR)
         self._unmeasured_bytes = 0
         self._requested: Counter[str] = Counter()
-        """Bytes of the latest weighed requests, by namespace."""
+        """The bytes of the latest requests whose size was checked against the disk, by namespace."""
         self._quorum_shortfall_bytes = 0
-        """How much less spare space than this node the fullest voter of the best quorum has."""
+        """How much less spare disk space than this node the fullest voter has that a quorum needs."""
 
     @property
     def free_bytes(self) -> int:
@@ -254,7 +257,7 @@ def _refusal(consequence: str, problem: str) -> BrokerUnavailable:
 
 
 def _shortfall(own_bytes: int, others: Iterable[Health], voters: int) -> int:
-    """Compare this node's spare space with that of the last voter that it needs for a majority."""
+    """Return how much less spare space than this node the fullest voter has that a majority needs."""
     spare = [own_bytes if each.disk_spare_bytes < 0 else each.disk_spare_bytes for each in others]
     needed = sorted(spare, reverse=True)[: voters // 2]
     return own_bytes - min((own_bytes, *needed))

@@ -58,7 +58,7 @@ class Limits:
     receive_bytes_per_s_min: int = 4 * 1024
     """The rate at which a frame must arrive to take longer than `idle_ms`."""
     unread_ms: int = 30_000
-    """A peer above out_high_bytes that took less than `unread_bytes_min` in this time is closed."""
+    """The period in which a peer with too much buffered output must read `unread_bytes_min`, or be closed."""
     unread_bytes_min: int = 64 * 1024
     linger_ms: int = 2_000
     """How long a peer has to read the final frame and disconnect."""
@@ -75,7 +75,7 @@ class Limits:
 
 
 class Admission:
-    """Admission decisions, shared by all APIs."""
+    """Decides whether the broker has room for a submit or a connection. All APIs share it."""
 
     def __init__(self, limits: Limits) -> None:
         self.limits = limits

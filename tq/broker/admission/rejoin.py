@@ -193,7 +193,7 @@ def _problem(node_id: str, sizes: str = "") -> str:
 
 
 def _size_of(directory: Path) -> int:
-    """Return the size of a store's table files, of which a snapshot consists."""
+    """Return the total size of a store's table files, which is about that of a snapshot."""
     return sum(status.st_size for status in _statuses(directory.glob("*.sst")))
 
 

@@ -55,7 +55,7 @@ class _Entry:
 
 class Ledger:
     def __init__(self, row: bytes | None, now_ms: int) -> None:
-        """Restore the ledger from a row that `pack` has returned, on any node."""
+        """Restore the record of posted alerts from a row that `pack` has returned, on any node."""
         posted, ended = ((), ()) if row is None else msgpack.unpackb(row)[:2]
         self._entries: dict[Key, _Entry] = {}
         for namespace, fields, quiet_ms in posted:

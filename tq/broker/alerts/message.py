@@ -17,7 +17,7 @@ Slack advises no more. The longest alert fits even if each of its characters is 
 _PLAIN = {"mrkdwn": False, "parse": "none", "unfurl_links": False, "unfurl_media": False}
 """Turns off Slack's formatting, and its search for links."""
 _ACTIVE = re.compile(r"(?<=@)(?=\w)|(?<=:)(?=//)|(?<=\])(?=\()|(?<=www)(?=\.)", re.IGNORECASE)
-"""Where a mention or a link is broken up, for the receivers that copy Slack's format but not `_PLAIN`."""
+"""Matches where to break up a mention or link, for receivers that copy Slack's format but ignore `_PLAIN`."""
 _ZERO_WIDTH_SPACE = "\u200b"
 
 

@@ -30,7 +30,7 @@ POLL_S = 1.0
 RETRY_S, RETRY_S_MAX = 10.0, 300.0
 HEARTBEAT_S = 60.0
 COUNT_MS, COUNT_WAIT_S = 60_000, 10.0
-"""The statistics of StackDuck's stores read a whole table, so they are asked for less often."""
+"""How often the statistics of StackDuck's stores are read, and for how long. They scan a whole table."""
 
 
 class AlertMonitor:

@@ -39,7 +39,7 @@ On a saturated machine this leaves a flood of wrong keys about 3 % of a core.
 """
 FLOOD_KEYS = 10
 FLOOD_S = 120.0
-"""FLOOD_KEYS wrong keys within this time are a flood. One program with a revoked key stays below that."""
+"""The period in which FLOOD_KEYS wrong keys count as a flood. One program with a revoked key stays below."""
 WAITING_MAX = 256
 WAITING_PER_HOST_MAX = 16
 """Distinct keys that one host may present at once."""
@@ -158,11 +158,11 @@ REFUSALS_AT_ONCE = 20
 REFUSAL_DELAY_MS = 1_000
 """The least delay of a failure beyond REFUSALS_AT_ONCE. It limits each connection to one guess per second."""
 REFUSAL_STEPS = 64
-"""Delays are spread up to twice the minimum, in this many steps."""
+"""In how many steps the delays of failed logins are spread, between the minimum and twice that."""
 DELAYED_MAX = 10_000
 """Beyond this many delayed failures, further ones are answered at once."""
 HOSTS_MAX = 1_024
-"""Hosts whose failures are counted; the oldest is evicted."""
+"""The most hosts whose failed logins are counted. The oldest is evicted."""
 
 Later: TypeAlias = Callable[[float, Callable[[], None]], object]
 """The signature of `loop.call_later`."""

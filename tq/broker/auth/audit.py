@@ -26,9 +26,15 @@ _MANAGE_NAMESPACES = requests_where(lambda operation: operation.scope is Scope.D
 
 WINDOW_MS = 1_000
 SUCCESS_LINES_MAX, FAILURE_LINES_MAX = 1_000, 100
-"""Lines per window for one caller, namespace, request type and outcome, so that a flood hides no others."""
+"""The most audit lines per window for one caller, namespace and request type, by outcome.
+
+So one flood hides no others.
+"""
 USER_LIMITS_MAX = 100
-"""Once a window has this many limits, further users share their key's. A proxy can name any number."""
+"""How many separately limited kinds of audit line a window can have before users share their key's limit.
+
+A proxy can name any number of users.
+"""
 SUCCESS = "ok"
 
 _RECORD_FIELDS = ("name", "task_type", "queue", "cron", "tz", "every_ms", *NamespaceSettings._fields)
@@ -49,7 +55,7 @@ class Actor(NamedTuple):
 
 
 class _Kind(NamedTuple):
-    """Lines that share a limit."""
+    """The caller, namespace, request type and outcome whose audit lines share one rate limit."""
 
     key: str
     namespace: str

@@ -41,7 +41,9 @@ class Principal(NamedTuple):
 
 
 class UserRule(NamedTuple):
-    """What the members of `group` get or, if that is empty, the users who match the pattern `user`."""
+    """A rule that grants permissions to the members of `group` or, if that is empty, to users matching
+    `user`.
+    """
 
     group: str
     user: str

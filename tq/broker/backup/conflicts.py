@@ -15,7 +15,7 @@ _log = get_logger("broker")
 
 
 class Conflicts:
-    """Finds the other clusters that write beside one generation of a backup.
+    """Finds the other clusters that back up to the same URL as this one.
 
     Use it only from the event loop.
     """
@@ -29,7 +29,7 @@ class Conflicts:
 
     @property
     def problem(self) -> str:
-        """A line for health, or empty. It names no URL."""
+        """The health report's line about other clusters at the backup's URL, or empty. It names no URL."""
         if not self.others:
             return ""
         prefixes = ", ".join(f"{generation_name(each)}/" for each in self.others)

@@ -25,7 +25,10 @@ POLL_S = 0.25
 QUIET_INTERVALS = 2
 """How many log intervals a URL's writer must be silent before a restored cluster takes it over."""
 LATE_INTERVALS, LATE_SLACK_S = 3, 5.0
-"""Health reports a lag above this. The slack covers the time that followers take to hear of an upload."""
+"""The backup lag above which health reports a problem: this many upload intervals, plus seconds.
+
+The seconds cover the time that followers take to hear of an upload.
+"""
 BASE_RETRY_S_MAX = 600.0
 LOG_REPEAT_MS = 60_000
 FINISH_S = 2.0
@@ -42,11 +45,11 @@ PRUNING_FAILS = (
 
 
 class Lag:
-    """The age of the oldest applied entry that the store lacks."""
+    """Tracks the age of the oldest applied log entry that the backup lacks."""
 
     def __init__(self) -> None:
         self._marks: deque[tuple[int, int]] = deque()
-        """(index, a time at which that entry had not been applied for long), oldest first."""
+        """Samples of (log index, about when it was applied), oldest first."""
 
     def update(self, applied: int, backed_up: int, now_ms: int) -> None:
         marks = self._marks

@@ -24,7 +24,10 @@ _LENGTH_BYTES = 4
 
 
 class Head(NamedTuple):
-    """The only object that is ever replaced. Without it, the loss of the newest segment would go unnoticed.
+    """A backup generation's head object, which says whose it is and how far its log goes.
+
+    It is the only object that is ever replaced. Without it, the loss of the newest segment would go
+    unnoticed.
 
     members: the UUIDs of the data directories of the cluster that writes the generation.
     last_index, last_crc: the newest entry that has been uploaded. The index is 0 before any base backup.
@@ -54,7 +57,7 @@ class Base(NamedTuple):
 
 
 class Segment(NamedTuple):
-    """Consecutive entries, and the time of the last. Those of two leaders may overlap."""
+    """A backup object with consecutive log entries, and the time of the last. Two leaders' may overlap."""
 
     first_index: int
     last_index: int
@@ -81,7 +84,7 @@ class Conflict(NamedTuple):
 
 
 class Span(NamedTuple):
-    """A period of which every moment can be restored."""
+    """A period to any moment of which a backup can be restored."""
 
     first_ms: int
     last_ms: int

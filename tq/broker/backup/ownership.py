@@ -17,7 +17,7 @@ class UrlInUse(BadRequest):
 
 
 class Claimant(NamedTuple):
-    """The cluster that wants to write.
+    """A cluster that wants to back up to a URL.
 
     members: the UUIDs of its data directories. It counts as the same cluster while one of them remains.
     is_restored: its data comes from a restore, and it has not had a generation since.

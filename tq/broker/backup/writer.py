@@ -1,4 +1,4 @@
-"""Writes one generation while this node leads: the log at each interval, and base backups beside it."""
+"""Writes one backup generation while this node leads: the log at each interval, and base backups."""
 
 import asyncio
 from pathlib import Path
@@ -15,7 +15,9 @@ _log = get_logger("broker")
 
 
 class StoreChanged(BrokerUnavailable):
-    """The head is not the one that this node wrote, so the generation must be claimed and checked again."""
+    """Raised if the backup's head is not the one that this node wrote, so it must claim the generation
+    again.
+    """
 
 
 class GenerationWriter:
@@ -32,10 +34,10 @@ class GenerationWriter:
         self._source = source
         self._head = head
         self._uploaded = head.last_index, head.last_crc
-        """The index and checksum of the last entry in the store. The head follows once an interval."""
+        """The index and checksum of the last uploaded entry. The head is updated to it once an interval."""
         self._head_lock = asyncio.Lock()
         self.needs_base = not head.last_index
-        """The log cannot go on from what the store has."""
+        """Whether a new base backup is needed, because the log cannot continue from what was uploaded."""
         self._unfinished_base: tuple[Base, Manifest, int] | None = None
         """A base backup whose files are all in the store, with its manifest and the log's checksum."""
         source.backed_up_index = head.last_index

@@ -54,11 +54,11 @@ QUEUE_TYPES_MAX = 100_000
 QUEUE_TYPE_NUMBER_MAX = 2**32 - 1
 """The highest queue type number that fits in a key. Numbers are never reused."""
 DEPENDENTS_MAX = 1_000
-"""From version 2, the dependents that an entry resolves at once. The rest are deferred to ticks."""
+"""The most dependents of a finished task that one entry updates, from version 2. Ticks do the rest."""
 DEFERRED_PREFIX = "unresolved/"
 """Prefix of the META keys of deferred dependents. They sort after the row that holds the version."""
 METER_MINUTES = 61
-"""One hour of per-minute counts, plus the current minute."""
+"""How many minutes of throughput counts the machine keeps: one hour, plus the current minute."""
 
 INDEX_CLASS: dict[int, int] = {
     SCHEDULED: ord("s"),
@@ -94,7 +94,9 @@ class Archive(KvRows, Protocol):
 
 
 class UniqueKeyOwner(NamedTuple):
-    """The key is held while the task is live, and at least until until_ms (0 for no TTL)."""
+    """The task that holds a unique key: while it is unfinished, and at least until `until_ms` if that is
+    set.
+    """
 
     task_id: bytes
     until_ms: int
@@ -272,7 +274,7 @@ class MachineState:
     # ------------------------------------------------------------ queue types and policies
 
     def new_queue_type(self, queue: str, task_type: str) -> ReadyQueue:
-        """Create and persist a queue type."""
+        """Create and store the ready queue of a new pair of queue and task type."""
         queue_type = self.add_queue_type(self.last_queue_type + 1, queue, task_type)
         self.write(Table.KIND, queue_type.number, (queue, task_type))
         return queue_type
@@ -413,7 +415,10 @@ class MachineState:
         self.timers.add(due_ms, task.seq, DUE, task)
 
     def hold(self, task: LiveTask) -> LiveTask:
-        """Block a started task that has no lease until its workflow releases it. Return its object."""
+        """Block a waiting task until its workflow or a retry releases it.
+
+        Return its object, which may be a copy.
+        """
         if task.state == PENDING:
             if task.seq in task.policy.queue_type.keyed:
                 self.flow.dequeue(task)
@@ -450,7 +455,10 @@ class MachineState:
         self.touched[task.seq] = task
 
     def replace_policy(self, task: LiveTask, policy: TaskPolicy, flow: FlowSpec | None) -> LiveTask:
-        """Move a waiting task to another queue type or other keys. It keeps its order. Return its object."""
+        """Move a waiting task to another queue or other limits, keeping its place.
+
+        Return its object, maybe a copy.
+        """
         old, new = task.policy.queue_type, policy.queue_type
         if task.seq in old.keyed:
             self.flow.dequeue(task)
@@ -575,7 +583,7 @@ class MachineState:
         self.workflows.schedule(owner.seq, self.next_sequence())
 
     def stop_awaiting(self, task_id: bytes, token: int) -> None:
-        """Let a task that was cancelled under this lease wind down."""
+        """Stop waiting for a cancelled attempt to end, so that its task's compensations can start."""
         if (owner := self.workflows.find_stopping(task_id, token)) is not None:
             self.workflows.end_stopping(owner)
             self.continue_pass(owner)

@@ -82,7 +82,7 @@ def take_key(state: MachineState, key: str, task_id: bytes, until_ms: int) -> No
 
 
 def keeps_key(state: MachineState, rows: WorkflowRows, record: EndedRecord | None) -> bool:
-    """Whether a task that has ended holds its key until the TTL has passed."""
+    """Whether a task that has ended keeps its unique key until the TTL has passed."""
     assert record is not None, "deleting a task frees its key"
     return state.version < UNSTARTED_FREES_KEY_VERSION or not _was_dropped_unstarted(rows, record)
 

@@ -19,7 +19,7 @@ TYPE_LIMITS_VERSION = 9
 session's slots.
 """
 LONE_QUEUE_VERSION = 9
-"""Before this version, a session's turn among its queues moved even while only one of them had tasks."""
+"""Before this version, a session's rotation among its queues advanced even while only one had tasks."""
 AWAITED_RETRY_VERSION = 9
 """Before this version, `SettleItem.awaits_retry` was ignored."""
 CLOSED_WAITS_VERSION = 9
@@ -29,19 +29,17 @@ outcome.
 CANCELLED_WAIT_VERSION = 9
 """Before this version, a task that was cancelled in a warm wait was said to have been running."""
 CALLED_OFF_VERSION = 9
-"""Before this version, the retry of a task also revived a cancelled run around it, and the tasks that were
-cancelled beside it.
+"""Before this version, retrying a task also revived a cancelled workflow around it, and its cancelled
+tasks.
 """
 ATTEMPTED_CHILDREN_VERSION = 9
 """Before this version, a reason named an unfinished child only if its time to finish had run out, and nothing
 below that child.
 """
 HANDLED_FAILURES_VERSION = 9
-"""Before this version, a dead letter stayed a root cause after its caller had gone on."""
+"""Before this version, a dead letter still counted as a root cause after its caller had handled it."""
 KEPT_TASKS_VERSION = 9
-"""Before this version, retention deleted a task that a step named, or the run of a dependency, and a purge a
-result in use.
-"""
+"""Before this version, retention or a purge could delete a task or result that another still needed."""
 REFUSED_STEP_VERSION = 9
 """Before this version, a task got an error when its history was full, or when the task that it waited for had
 been deleted.
@@ -59,8 +57,8 @@ HELD_WORKERS_VERSION = 9
 OTHER_TYPES_KEY_VERSION = 9
 """Before this version, a send was merged into a task of another type that held its unique key."""
 ORDERED_DEBOUNCE_VERSION = 9
-"""Before this version, a debounced task could run before the retry of an older one with its key, or beside
-that one.
+"""Before this version, a debounced task could run before, or during, the retry of an older one with its
+key.
 """
 LATE_OPTIONS_VERSION = 9
 """Before this version, a task that was waiting when its type was first declared got only the timeout and the

@@ -48,7 +48,7 @@ DEPENDENCIES_SHOWN_MAX = 3
 """Dependencies named in a reason; the rest are counted."""
 SIGNALS_SHOWN_MAX = 5
 GROUPS_COMPARED_MAX = 16
-"""Groups of workers that are searched for a name like that of an unserved type."""
+"""How many groups of workers are searched for a task type whose name is like that of an unserved one."""
 SPELLINGS_REMEMBERED_MAX = 256
 FAILING_COMPARED_MAX = 16
 
@@ -64,7 +64,7 @@ def wait_reason(state: MachineState, task: LiveTask) -> str:
 
 
 def warm_reason(state: MachineState, task: LiveTask) -> str:
-    """Return the explanation for a task whose wait the leader holds. The hold may have outlived the wait."""
+    """Explain why a warm run waits. Its wait may have ended already, although the leader still holds it."""
     stored = state.workflows.stored
     if task.lease is None or not (waits := stored.durable(task.seq).waits):
         return wait_reason(state, task)
@@ -134,7 +134,7 @@ def _why_reserved(state: MachineState, task: LiveTask, lease: Lease) -> str:
 
 
 def _why_in_workflow(state: MachineState, task: LiveTask, extras: TaskExtras) -> str:
-    """Return an empty string if no workflow is making the task wait."""
+    """Explain how a task's workflow or steps make it wait, or return an empty string if they do not."""
     member, stored = extras.member, state.workflows.stored
     owner = stored.owner(task.seq) if extras.is_owner else None
     if isinstance(owner, Composite) and owner.missing:
@@ -276,7 +276,7 @@ def describe_lease_limit(state: MachineState) -> str:
 
 
 def _closure_rank(key: Key) -> tuple[bool, int]:
-    """Rank a closed key as a reason. A tripped breaker explains most, and then the longest pause."""
+    """Rank a paused or tripped key as the reason to show: a tripped breaker first, then the longest pause."""
     closure = key.closure or NO_CLOSURE
     return closure.is_broken, closure.until_ms
 

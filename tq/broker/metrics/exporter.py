@@ -60,7 +60,7 @@ class Exporter:
         self._alerts = alerts
         self._labels = SharedLabels()
         self._turns: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
-        """A lock for each reach, whose scrapes run one at a time, so that those that wait hold no page."""
+        """A lock per scope of namespaces, so that scrapes run one at a time and waiting ones hold no page."""
         self._process = ProcessCollector(registry=None)
 
     async def render_for(self, accept: str, reach: str) -> MetricsPage:

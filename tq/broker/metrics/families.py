@@ -23,7 +23,7 @@ NAMESPACE_LABEL = "tq_namespace"
 """The label of a namespace. It is not `namespace`, which Kubernetes service discovery sets."""
 MS = 1_000
 NS = 1_000_000_000
-"""Units per second."""
+"""Nanoseconds per second."""
 
 
 def add_namespace(

@@ -55,7 +55,7 @@ class LabelBudget:
 
 
 class SharedLabels:
-    """The budgets of `task_type` and `queue`."""
+    """Limits the distinct values of the labels `task_type` and `queue` over all namespaces."""
 
     def __init__(self) -> None:
         self._types, self._queues = LabelBudget(), LabelBudget()

@@ -11,7 +11,7 @@ from prometheus_client.registry import Collector
 from tq.telemetry.metrics_server import MetricsPage, page_for
 
 SLICE_SAMPLES = 400
-"""Samples per turn: about 4 ms."""
+"""How many metric samples are rendered per event loop iteration, which takes about 4 ms."""
 _END = b"# EOF\n"
 """The last line of an OpenMetrics page."""
 

@@ -142,7 +142,7 @@ def main(arguments: Sequence[str]) -> int:
 
 
 def _are_numbers(arguments: Sequence[str]) -> bool:
-    """Whether the arguments are UNTIL and an optional GENERATION. Either may be empty."""
+    """Whether the arguments are a valid UNTIL and optional GENERATION: numbers, or empty."""
     return len(arguments) in (1, 2) and all(each.isdecimal() for each in arguments if each)
 
 

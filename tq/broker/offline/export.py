@@ -51,7 +51,7 @@ _LOST_INPUT = "it undoes a cancelled child, whose result cannot be passed to it 
 
 
 class Item(NamedTuple):
-    """One thing that the namespace held.
+    """One thing exported from a backup's namespace, such as a task, a workflow or a schedule.
 
     kind: `settings`, `finished`, `waiting`, `workflow` or `schedule`, with what to send as `value`. Or `lost`
     for a task that cannot be recovered, or `note` for anything else, with the reason as `text`. Or `outside`
@@ -250,7 +250,9 @@ class _Reader:
         return _is_composite(task) or find_reference(self._with_body(task).payload) is not None
 
     def _progress(self, members: list[_Task]) -> str:
-        """Describe what a task, or a workflow with these members, would do again."""
+        """Describe the progress that a recovered task, or a workflow with these members, would lose and
+        repeat.
+        """
         tasks = [each for each in members if not _is_composite(each)]
         steps = sum(self._workflows.durable(each.seq).steps for each in tasks if each.extras.is_owner)
         finished = sum(each.state >= COMPLETED for each in tasks) if _is_composite(members[0]) else 0

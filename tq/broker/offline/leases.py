@@ -12,7 +12,7 @@ from tq.messages import SettleItem
 from tq.model.task import Cause
 
 SKIPPED_INDEXES = 1_000_000
-"""The entry's distance from the backup's last one.
+"""How many log indexes a restore skips after the backup's last entry.
 
 A fencing token is a log index. Without a gap, the first new leases would get the very tokens that workers
 still hold from the lost period. This many entries take a broker minutes at least.

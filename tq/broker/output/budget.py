@@ -24,7 +24,7 @@ from tq.errors import BrokerUnavailable, TqError
 from tq.model.namespaces import DEFAULT_NAMESPACE
 
 SMALL_BYTES = 4 * 1024
-"""The largest message that never waits for the account. Each connection may buffer this much."""
+"""The largest message that is sent whatever the output budget says. Each connection may buffer this much."""
 LARGE_BYTES = 256 * 1024
 SLICE_BYTES = 4 * 1024 * 1024
 """The bytes that are sent in one turn, which is about 10 ms of encoding and writing."""
@@ -33,11 +33,13 @@ SLICE_STARTS = 200
 """Waiting producers that are started per loop iteration."""
 POLL_S = 0.01
 RECOUNT_S = 0.005
-"""How long a count is reused, unless much has been charged since. Counting visits every connection."""
+"""How long a count of buffered output is reused, unless much was added. Counting visits every connection."""
 CONGESTION_S = 1.0
-"""How long the account is congested after something did not fit."""
+"""How long the output budget counts as congested after a message did not fit."""
 CONGESTED_UNREAD_MS = 5_000
-"""Replaces `Limits.unread_ms` during congestion."""
+"""How long a client may leave its output unread while the budget is congested, instead of
+`Limits.unread_ms`.
+"""
 WAIT_S_MAX = 20.0
 """The longest wait for room, which is below the clients' and the REST server's 30 s timeout."""
 WAITING_MAX = 50_000
@@ -79,11 +81,11 @@ class OutputBudget:
         self._gauges.append(unread_bytes)
 
     def charge(self, size: int) -> None:
-        """Count bytes that were added to a buffer."""
+        """Count bytes that were added to a connection's buffer against the budget."""
         self._charged_bytes += size
 
     def spend(self, size: int) -> None:
-        """Count bytes that were built towards this loop iteration's slice."""
+        """Count bytes of output that were built, towards the limit for this event loop iteration."""
         if size and not self._slice_bytes:
             get_running_loop().call_soon(self._end_slice)
         self._slice_bytes += size
@@ -151,7 +153,7 @@ class OutputBudget:
         return self._has_room(size, peer) or self._is_within_share(namespace)
 
     def _is_within_share(self, namespace: str) -> bool:
-        """Whether a namespace is within its share of the account.
+        """Whether a namespace is within its share of the output budget.
 
         Goes by the last count, which is recent whenever something has not fitted.
         """
@@ -237,12 +239,12 @@ class OutputBudget:
 
 
 def output_of(peer: Peer) -> OutputBudget | None:
-    """Return the account that a peer's pushes count against, or None if it buffers none."""
+    """Return the output budget that a peer's pushes count against, or None if it buffers none."""
     return getattr(peer, "output", None)
 
 
 def take_room(peer: Peer, size: int) -> bool:
-    """Count a push that is about to be sent, or return False if it must wait for the account."""
+    """Count a push that is about to be sent, or return False if it must wait for the output budget."""
     output = output_of(peer)
     return output is None or output.take(size, peer, namespace_of(peer))
 

@@ -34,12 +34,12 @@ class ClusterClock:
         self._heard: dict[str, tuple[int, int]] = {}
         """Peer -> (its wall time minus our monotonic time, when it was reported)."""
         self._doubted_ms: dict[str, int] = {}
-        """Peer -> when it began to report an earlier time than the accepted one."""
+        """When each peer began to report an earlier time than the one that was accepted from it."""
         self._silent_rounds: dict[str, int] = {}
         self._is_off = False
 
     def on_round(self) -> None:
-        """Call every REPORT_SECONDS."""
+        """Count a round of time reports, to notice silent peers. Call every REPORT_SECONDS."""
         for peer in self._silent_rounds:
             self._silent_rounds[peer] += 1
 
