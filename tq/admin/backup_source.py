@@ -69,7 +69,7 @@ class BackupSource:
 
     @contextmanager
     def as_directory(self) -> Iterator[Path]:
-        """Yield a directory that has its store."""
+        """Yield a directory that holds the backup's store, which is rebuilt there first if needed."""
         if self.is_plain:
             yield self.path
             return

@@ -25,13 +25,13 @@ if TYPE_CHECKING:
     from tq.client.sync.client import Client
 
 PACED_STEP_S = 0.1
-"""How much time's worth of tasks one step takes under --rate."""
+"""How many seconds' worth of tasks one request changes, when --rate paces a bulk action."""
 
 Yes = Annotated[bool, typer.Option("--yes", help="Skip the confirmation.")]
 
 
 class Action(NamedTuple):
-    """The words of a change.
+    """The wording of a bulk action, for its question and its report.
 
     question: has `{}` for the tasks. in_runs: says what happens to the rest of their workflows.
     """
@@ -68,7 +68,9 @@ def run(
     per_s: float = 0,
     counted: TaskFilter | None = None,
 ) -> Outcome:
-    """Return the sum of all steps, in which a counted task that no longer matched is skipped.
+    """Count the matching tasks, ask for confirmation, change them, and return the outcome.
+
+    A counted task that no longer matched is skipped.
 
     counted: the filter of the count, if the request implies more than `wanted`.
     """

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from tq.client.sync.client import Client
 
 ANY_TYPE = "*"
-"""What a worker with a fallback handler serves."""
+"""The task type that a worker with a fallback handler is listed as serving."""
 
 
 def check_names(client: Client, queue: str = "", task_type: str = "", *, type_part: str = "") -> None:
@@ -42,7 +42,11 @@ def warn_unknown(problem: str, name: str, known: Collection[str]) -> None:
 
 
 def closest(name: str, known: Collection[str]) -> str | None:
-    """Compare what follows the last dot first, because a shared module makes all its functions look alike."""
+    """Return the known name that is most like a mistyped one, if any.
+
+    The parts after the last dot are compared first, because a shared module makes all its functions look
+    alike.
+    """
 
     def last_part(text: str) -> str:
         return text.rpartition(".")[2].lower()

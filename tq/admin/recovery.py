@@ -219,7 +219,10 @@ class Recovery:
         return names
 
     def _exists(self, item: Exported) -> bool:
-        """Whether the cluster has the task. Also lists it if it has failed."""
+        """Whether the cluster has this task already.
+
+        If it has failed there, it is also listed for the report.
+        """
         self._check_state(item, state := self._state_of(item.task_id))
         return state is not None
 

@@ -19,7 +19,7 @@ CANDIDATES_MAX = 20
 
 
 def check_name(name: str, key: str | None) -> None:
-    """Raises BadRequest if no lookup could find a task by this name."""
+    """Raise BadRequest if no lookup could find a task by this name."""
     if key is None and ids.parts_of(name) is None:
         try:
             ids.from_text(name)

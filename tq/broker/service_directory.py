@@ -10,7 +10,10 @@ type BuildService = Callable[[Routes, FindNamespace], Service]
 
 
 class ServiceDirectory:
-    """An API server is given `default`, and reaches the others through `Service.select`."""
+    """Creates and keeps the `Service` of each namespace.
+
+    An API server is given that of `default`, and reaches the others through `Service.select`.
+    """
 
     def __init__(self, routes: Routes, router: NamespaceRouter | None, build: BuildService) -> None:
         """Start with the service of `default`.

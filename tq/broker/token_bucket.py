@@ -16,7 +16,7 @@ class Quota(NamedTuple):
 
 
 class Bucket:
-    """One caller's allowance. Times in milliseconds of the monotonic clock."""
+    """A token bucket that limits one caller's rate. Times are milliseconds of the monotonic clock."""
 
     __slots__ = ("_at_ms", "_burst", "_tokens", "rate_per_s")
 

@@ -42,7 +42,7 @@ def with_sender(request: Request) -> Request:
 
 
 def warn_if_from_task(request: Request, error: QueueFull) -> None:
-    """Say once in this process that even the allowance has not let a task send."""
+    """Warn, once per process, that a running task's send was refused although it may exceed the limits."""
     event = "sends_refused"
     if isinstance(request, Submit | SubmitWorkflow) and request.sender is not None and event not in _warned:
         _warned.add(event)

@@ -141,7 +141,7 @@ def warn_of_left_tasks(changed: Outcome) -> None:
 
 
 class Outcome(NamedTuple):
-    """The sum of the steps of an action. See `Changed` and `Purged`.
+    """The summed outcome of all the requests of a bulk action. See `Changed` and `Purged`.
 
     is_partial: a reply was lost, so `done` may be too low.
     """
@@ -166,7 +166,7 @@ class Outcome(NamedTuple):
 
 
 class Tally:
-    """The sum of the steps of a count. `as_of` is None until the first."""
+    """The summed counts of all the requests of `count_tasks`. `as_of` is None until the first reply."""
 
     def __init__(self) -> None:
         self.total = self.unreadable = self.running = 0

@@ -52,7 +52,7 @@ COALESCED_TASKS_MAX = 1_000
 COALESCED_BYTES_MAX = 1024**2
 """Payload bytes per batch. Larger batches add latency and save little."""
 DEPENDENCY_BYTES = COALESCED_BYTES_MAX // BATCH_DEPENDENCIES_MAX + 1
-"""Weight of one dependency, chosen so that a batch stays within BATCH_DEPENDENCIES_MAX."""
+"""The bytes that one dependency counts as in a batch, so that it stays within BATCH_DEPENDENCIES_MAX."""
 DEADLINE_SPREAD_SECONDS = 1.0
 """Maximum difference between deadlines in a batch, which times out at the earliest one."""
 WATCH_IDS_MAX = 1_000

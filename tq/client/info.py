@@ -61,8 +61,7 @@ class TaskInfo(NamedTuple):
 
     @property
     def is_parked(self) -> bool:
-        """Whether the task is parked until a compatible release, a repair of its object store, or a manual
-        retry.
+        """Whether the task is parked: it waits for a compatible release, a repaired store or a retry.
 
         `state_reason` says why, and `error` has the details.
         """

@@ -11,7 +11,10 @@ FIRST_CHECK_S = 3.0
 CHECK_INTERVAL_S_MAX = 300.0
 """The longest time between the checks of one wait. The time doubles up to this."""
 CHECK_GRID_S = 0.25
-"""Checks fall on multiples of this, because a connection scans all its waits at each distinct deadline."""
+"""The interval on whose multiples the checks for stalled tasks fall.
+
+A connection scans all its waits at each distinct deadline.
+"""
 CHECK_REPLY_S = 1.0
 CHECK_GAP_S = 0.05
 """The least time between two checks of a client, however many of its calls wait."""
@@ -20,13 +23,19 @@ REPEAT_S = 60.0
 CAUSES_REMEMBERED_MAX = 256
 
 _STALLED = ("no connected worker serves ", "every worker that serves ", "queue ", PARKED_PREFIX)
-"""How the broker's reason begins if the task is unserved, its workers drain, or it is paused or parked."""
+"""The beginnings of a state reason that mean that no worker will run a task soon.
+
+The task is unserved, its workers drain, or it is paused or parked.
+"""
 
 log = logging.getLogger("tq.client")
 
 
 class StallCheck:
-    """The times at which one wait checks its task. `is_over`: it has warned, or the broker refuses."""
+    """Schedules one wait's checks of whether its task is stalled.
+
+    `is_over`: it has warned, or was refused.
+    """
 
     __slots__ = ("_interval_s", "due_s", "is_over")
 
@@ -45,7 +54,10 @@ class StallCheck:
 
 
 class StallReports:
-    """The checks of all the waits of one client. A race between threads only repeats one."""
+    """Limits how often a client's waits check for stalled tasks, and warn of them.
+
+    A race between threads only repeats a check.
+    """
 
     def __init__(self) -> None:
         self._asked_s = -inf

@@ -184,7 +184,7 @@ def remove_node(
 
 
 def _change(context: typer.Context, request: AddNode | RemoveNode | TransferLeadership) -> None:
-    """Send the request and print the resulting membership."""
+    """Send a request that changes the cluster, and print the resulting membership."""
     options = options_of(context)
     with connected_for_write(options) as client:
         reply = call(client, request, Cluster)

@@ -113,7 +113,7 @@ def delete(
 
 
 def _cluster_options(context: typer.Context) -> Options:
-    """Leave out the namespace in the address, which may be the one to create or delete."""
+    """Return the options without the address's namespace, which may be the one to create or delete."""
     options = options_of(context)
     with values.usage_errors():
         addresses = parse_location(options.addresses).addresses

@@ -20,7 +20,10 @@ if TYPE_CHECKING:
     from tq.client.sync.client import Client
 
 EVENTS_SHOWN_MAX = 40
-"""The table shows the latest events, and the last of each earlier failure, retry and open wait."""
+"""The most events that the timeline table shows.
+
+It shows the latest ones, and the last of each earlier failure, retry and open wait.
+"""
 _FAILURES = frozenset({"error", "timeout", "crash", "lease_lost", "fatal", "failed", "timed_out", "parked"})
 
 

@@ -36,10 +36,10 @@ if TYPE_CHECKING:
 MEMBERS_READ_MAX = 20
 GROUP_MEMBERS_SHOWN_MAX = 10
 COLLAPSED_MEMBERS = 3
-"""Members shown of a larger group, besides the failed ones."""
+"""How many members of a large group are shown, in addition to the failed ones."""
 FAILED_SHOWN_MAX = 10
 STEPS_SHOWN_MAX = 30
-"""The table shows the latest steps and every open wait. JSON has them all."""
+"""The most steps that the table shows: the latest ones and every open wait. JSON has them all."""
 DETAIL_CHARS_MAX = 60
 ASK_WAIT_SECONDS = 30
 _WORKER_FACTS = ("queue", "priority", "timeout", "retries")

@@ -31,7 +31,10 @@ _PLACEHOLDERS = {
     "TQ_RAFT_SECRET": "a secret for validation",
     **dict.fromkeys(("CA_PATH", "CERT_PATH", "KEY_PATH"), os.devnull),
 }
-"""Values for what differs between hosts. No host has an underscore in its name, so every peer is kept."""
+"""Stand-in values for the settings that differ between hosts, to validate the shared file.
+
+No host has an underscore in its name, so every peer is kept.
+"""
 
 
 def initial_text(hosts: Sequence[str], key_hashes: Mapping[str, str]) -> str:

@@ -27,9 +27,9 @@ RAFT_SECRET = "raft"
 SECOND_RAFT_SECRET = "secrets/raft-second.key"
 """The name of the second Raft secret, which exists only during a rotation."""
 FOUNDERS = "founders"
-"""Lists the hosts that form the cluster by themselves. Later ones wait for `add-node`."""
+"""The file that lists the hosts which form the cluster by themselves. Later ones wait for `add-node`."""
 PROXIES = "proxies"
-"""Lists the names that every certificate has besides its host's."""
+"""The file that lists the names which every certificate has in addition to its host's."""
 _SECRET = re.compile(r"[A-Za-z0-9._+/=-]{16,72}")
 """Matches a secret whose characters need no quoting in a shell or a systemd environment file."""
 
@@ -170,7 +170,7 @@ def _read_secret(path: Path) -> str:
 
 
 def _update_founders(writer: Writer, hosts: Sequence[str]) -> list[str]:
-    """Forget dropped founders: if one returns, it must join like any new node."""
+    """Remove the dropped hosts from the list of founders: if one returns, it must join like any new node."""
     listed = _read_text(writer.root / FOUNDERS)
     founders = [host for host in hosts if host in listed.replace(",", " ").lower().split()]
     if not founders and not _present_hosts(writer.root):  # all nodes are new, so there is no cluster to join

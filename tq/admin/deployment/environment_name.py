@@ -24,14 +24,14 @@ _ARCHIVES = (".whl", ".zip", ".tar", ".tar.gz", ".tgz", ".tar.bz2", ".tar.xz")
 _PROJECT_FILES = ("pyproject.toml", "setup.cfg", "setup.py")
 _OPTION = re.compile(r"(--[a-z-]+|-[a-z])[\s=]*(\"[^\"]*\"|'[^']*'|\S*)")
 _LOCATION = re.compile(r"(?:[\w.-]+\s*(?:\[[^]]*\])?\s*@\s*)?(.*?)(?:\[[^]]*\])?(?:\s*;.*|\s+--.*)?")
-"""What is left of a requirement without its name, extras, markers and hashes."""
+"""Matches what is left of a pip requirement without its name, extras, markers and hashes."""
 _HASH_OPTION = re.compile(r"(^|\s)--(hash|require-hashes)\b")
 _FIXED_URL = re.compile(r"[0-9a-f]{40}|\.whl\b")
 """Matches a URL whose target cannot change: a commit, a checksum or a wheel."""
 
 
 class Inputs:
-    """A digest of inputs. `unwatched` lists the lines whose target can change while the digest does not."""
+    """A digest of what pip would install. `unwatched` lists the lines whose target can change unnoticed."""
 
     def __init__(self) -> None:
         self.digest = hashlib.sha256()
@@ -63,7 +63,7 @@ class Inputs:
                 self.unwatched.append(f"line {number} of {path.absolute()}")
 
     def _add_target(self, line: str, directory: Path) -> bool:
-        """Return whether a change of what the line names would be noticed."""
+        """Add what a requirement line names to the digest. Return whether a change of it would be noticed."""
         option, target = _parse(line)
         path = _path_of(target)
         if option in ("-r", "--requirement", "-c", "--constraint"):

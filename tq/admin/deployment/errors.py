@@ -2,4 +2,4 @@
 
 
 class InitFailed(Exception):
-    """The message names the cause and the remedy."""
+    """Raised if `tq-admin init` cannot continue. The message names the cause and the remedy."""

@@ -32,6 +32,6 @@ def of_profile(profile: Profile, request: GetProfile) -> View:
 
 
 def _where(place: ProfilePlace) -> str:
-    """Name the file by its last directory. The JSON has the whole path."""
+    """Format a place in a profile, with only the file's last directory. The JSON has the whole path."""
     path = "/".join(place.path.replace(os.sep, "/").split("/")[-2:])
     return escape_line(f"{path}:{place.line}" if place.line else path)

@@ -10,7 +10,7 @@ from tq.admin.output.model import Cell, Grid, KeyValues, Part, Styled, TypeName,
 
 SHORTENED_CELLS_MIN = 16
 FUNCTION_CELLS_MAX = 32
-"""A function's name up to this width is kept whole, even if optional columns must go."""
+"""The widest function name that a table keeps whole, even if optional columns must go."""
 WRAPPED_CELLS = 60
 """The width that a wrapped column must get, for which optional columns are dropped."""
 GAP_CELLS = 2

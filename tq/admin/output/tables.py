@@ -121,7 +121,7 @@ def of_task(task: TaskView, now_ms: int) -> View:
 
 
 def _with_described_input(payload: bytes) -> bytes:
-    """Replace the reference to a large input by words."""
+    """Replace the reference to a large input in a payload with a description, for display."""
     if (found := find_reference(payload)) is None:
         return payload
     reference, start = found
@@ -430,7 +430,7 @@ def _retained(count: int, last_hour: int) -> str:
 
 
 def _status_with_activity(task: TaskView) -> Styled:
-    """Add the API's word, which filters take."""
+    """Return a task's activity label with its API status added, since that is the word which filters take."""
     shown = status(task.activity or task.status)
     return shown._replace(text=f"{shown.text} ({task.status})") if task.activity else shown
 

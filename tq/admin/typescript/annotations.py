@@ -150,7 +150,9 @@ def _with_required_tags(members: dict[str, Member]) -> dict[str, Member]:
 
 
 def _has_two_forms(hint: Any) -> bool:
-    """Whether Python accepts a part of it in a form that Python would not send."""
+    """Whether Python accepts any part of this type in a form that it would not send, so input and output
+    differ.
+    """
     classes = [cls for each in _reachable(hint) if isinstance(cls := get_origin(each) or each, type)]
     return any(
         is_root_model(cls)

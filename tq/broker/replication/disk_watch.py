@@ -15,14 +15,17 @@ SLOW_S, STALLED_S = 0.2, 2.0
 A cluster derives both from its election timeout.
 """
 SLOW_BYTES_PER_S = 10 * 1024**2
-"""The rate at which a sync is allowed further time for its data."""
+"""The disk write rate that is assumed when giving a sync extra time for the size of its data."""
 SLOW_SYNCS = 3
 """The disk turns slow once this many more syncs were slow than fast, and recovers in the same way."""
 IDLE_S = 2.0
 """How long a disk may have no sync before it needs a probe, so that its condition is noticed."""
 STORE_WINDOW_S = 10.0
 SLOW_BEHIND_S, RECOVERED_BEHIND_S = 5.0, 1.0
-"""The disk turns slow once large writes have waited this much of the window, at under SLOW_BYTES_PER_S."""
+"""How long large writes must have waited, within the window, for a disk to count as slow or recovered.
+
+It counts as slow only if it also writes less than SLOW_BYTES_PER_S.
+"""
 STORE_STALLED_S = 10.0
 """The longest that one job of the store may take. Its sync can have 64 MiB to write."""
 
@@ -65,7 +68,7 @@ class DiskWatch:
         self.is_corrupt = False
         """Whether a bad checksum has been read. The reader sets it."""
         self.is_unreadable = False
-        """Set while reads have lately failed with an I/O error."""
+        """Whether reads have lately failed with an I/O error."""
         self.on_change: Callable[[], None] = lambda: None
         """Called as soon as `is_slow` changes, so that a leader starts no further slow write."""
 
@@ -93,17 +96,17 @@ class DiskWatch:
         return DiskCondition.SLOW if self.is_slow or self.is_store_slow else DiskCondition.GOOD
 
     def needs_probe(self) -> bool:
-        """Ask about once a second."""
+        """Whether the disk has been idle for so long that a test write is due. Ask about once a second."""
         if self._queued or self._syncs != self._syncs_seen:
             self._syncs_seen, self._active_at = self._syncs, self._clock()
         return self._clock() - self._active_at >= IDLE_S
 
     def begin(self, size: int = 0) -> None:
-        """A sync of `size` bytes has been queued."""
+        """Record that a sync of `size` bytes has been queued."""
         self._queued.append((self._clock(), self.allowance_s(size)))
 
     def end(self, duration_s: float, size: int = 0) -> None:
-        """The oldest queued sync has returned, after keeping the disk busy for this long."""
+        """Record that the oldest queued sync has returned, after keeping the disk busy for `duration_s`."""
         self._queued.popleft()
         self.record(duration_s, size)
 
@@ -117,7 +120,10 @@ class DiskWatch:
             self._set_slow_syncs(self._slow_syncs - 1)
 
     def record_progress(self, progress: WriteProgress) -> None:
-        """Judge the work that no commit waits for. Call it about once a second."""
+        """Judge the disk by the store's background writes, which no commit waits for.
+
+        Call about once a second.
+        """
         now = self._clock()
         if progress.store_job is None or progress.store_job != self._store_job:
             self._store_job, self._store_job_at = progress.store_job, now

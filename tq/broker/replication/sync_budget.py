@@ -8,7 +8,9 @@ DEBT_NS_MAX = 10_000_000_000
 
 
 class SyncBudget:
-    """A leaky bucket: each sync adds its duration to a debt and repays SYNC_NS_MAX.
+    """Decides whether syncs may run on the event loop.
+
+    Each sync adds its duration to a debt, and repays SYNC_NS_MAX.
 
     The longer a sync stalls, the longer the loop stays away: after one second, for a thousand fast syncs.
     A new disk starts in debt, so that it has to prove its speed on the disk thread.

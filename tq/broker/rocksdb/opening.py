@@ -20,8 +20,9 @@ from tq.errors import StoreDamaged
 from tq.panics import failures
 
 _CORRUPTION_PREFIXES = ("Corruption", "Invalid argument", "Not found", "Not implemented")
-"""Prefixes of RocksDB errors that indicate corruption. At open, the last three mean that a flipped bit named
-another comparator, file or feature.
+"""The prefixes of RocksDB errors that indicate corruption.
+
+At open, the last three mean that a flipped bit named another comparator, file or feature.
 """
 _MISSING_FILE = "No such file or directory"
 _NO_SPACE = "No space left on device"

@@ -15,11 +15,11 @@ from rocksdict import Rdict, ReadOptions
 from tq.errors import StoreDamaged
 
 _ROWS_PER_BATCH = 1_000
-"""Rows between progress reports: about a millisecond."""
+"""How many rows are counted between two progress reports, which takes about a millisecond."""
 
 
 def ascending(family: Rdict, start: bytes = b"", stop: bytes | None = None) -> Iterator[tuple[bytes, bytes]]:
-    """Rows with start <= key < stop, lowest first."""
+    """Yield the rows with start <= key < stop, lowest first."""
     options = ReadOptions()
     if stop is not None:
         options.set_iterate_upper_bound(stop)
@@ -33,7 +33,7 @@ def ascending(family: Rdict, start: bytes = b"", stop: bytes | None = None) -> I
 
 
 def descending(family: Rdict, start: bytes = b"", stop: bytes | None = None) -> Iterator[tuple[bytes, bytes]]:
-    """Rows with start <= key < stop, highest first."""
+    """Yield the rows with start <= key < stop, highest first."""
     options = ReadOptions()
     if stop is not None:
         options.set_iterate_upper_bound(stop)

@@ -13,7 +13,7 @@ from tq.messages import Cluster, GetCluster
 
 POLL_SECONDS = 0.02
 ROUND_SECONDS = 2.0
-"""How soon a node must reach the end of the leader's log, after asking for it, to have caught up."""
+"""How soon after asking for the end of the leader's log a node must reach it, to count as caught up."""
 
 
 async def wait_until_caught_up(cluster: ClusterView, clients: PeerClients) -> None:

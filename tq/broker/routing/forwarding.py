@@ -158,7 +158,7 @@ class ForwardingBackend:
             self._latest_leader = leader
 
     def _follow(self, former: str, leader: str) -> None:
-        """Send the new leader whatever need not wait any longer."""
+        """After a change of leader, send the new one the requests that need not wait for the former one."""
         if former not in ("", leader) and self._cluster.is_silent(former):
             self._clients.abandon(former, REPEATABLE)
             self._sessions.drop(but=leader)

@@ -27,11 +27,11 @@ from tq.messages import ListNamespaces, Namespaces, Reply
 from tq.model.namespaces import ANY_NAMESPACE, DEFAULT_NAMESPACE
 
 CATCH_UP_POLL_SECONDS, CATCH_UP_POLLS_MAX = 0.02, 100
-"""How long a follower waits to apply the creation of a namespace that the leader has."""
+"""How long apart, and how often, a follower checks for a namespace that so far only the leader has."""
 
 
 class Routes(NamedTuple):
-    """The ways to one namespace. `backend` redirects callers to the leader, and `forwarding` forwards."""
+    """The backends of one namespace: `backend` redirects callers to the leader, and `forwarding` forwards."""
 
     name: str
     backend: Backend

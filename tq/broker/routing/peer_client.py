@@ -21,7 +21,7 @@ from tq.version import VERSION
 
 PING_SECONDS = 1.0
 MISSED_PINGS_MAX = 3
-"""Silent ping intervals before the connection is closed."""
+"""After how many ping intervals without data the connection to a peer is closed."""
 UNSENT_MAX = 10_000
 """Requests that wait for the connection to be made."""
 

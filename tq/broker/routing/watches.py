@@ -11,7 +11,9 @@ from tq.model.task import TaskView
 
 
 class ForwardedWatches:
-    """Acts as a single `Peer` towards the leader, whether local or remote."""
+    """Watches tasks at the leader, local or remote, on behalf of all of this node's clients, as one
+    `Peer`.
+    """
 
     def __init__(self, *, send: Callable[[Peer, Watch, ReplyCallback], None]) -> None:
         """Start without watches. send: forwards a Watch to the leader, with retries."""

@@ -9,7 +9,7 @@ type WaitCallback = Callable[[], None]
 
 
 class Waiters:
-    """Watching peers, which get a push, and one-shot callbacks, by task id."""
+    """The clients that wait for tasks to end, by task id: watching peers and one-shot callbacks."""
 
     def __init__(self, on_wait: WaitCallback = lambda: None) -> None:
         """Start without waiters. on_wait: called whenever a client begins to wait."""

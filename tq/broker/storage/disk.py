@@ -60,7 +60,10 @@ class DiskThread:
 
     @property
     def is_idle(self) -> bool:
-        """Whether every job has run, also `beside`. It stays true until the loop queues another."""
+        """Whether this thread and the one given as `beside` have no job.
+
+        That holds until the loop queues one.
+        """
         return self._jobs_run == self._jobs_queued and (self._beside is None or self._beside.is_idle)
 
     @property

@@ -30,13 +30,15 @@ _QUEUE_TYPE = Struct(">I")
 
 # Bound directly, to save a Python call per row.
 seq_key: Callable[[int], bytes] = _SEQ.pack
-"""Key of LIVE, PAYLOAD, EXTRA and RESULT."""
+"""Encodes a task's sequence number as a key of LIVE, PAYLOAD, EXTRA or RESULT."""
 index_key: Callable[[int, int, int], bytes] = _INDEX.pack
-"""Key of INDEX: state class, queue type, seq."""
+"""Encodes a key of INDEX from a class of states, the number of a queue and task type, and a sequence
+number.
+"""
 
 
 def seq_of(key: bytes) -> int:
-    """The sequence a key of LIVE, PAYLOAD, EXTRA, RESULT or ATTEMPT begins with."""
+    """Return the sequence number that a key of LIVE, PAYLOAD, EXTRA, RESULT or ATTEMPT begins with."""
     return int.from_bytes(key[:SEQ_BYTES], "big")
 
 
@@ -51,7 +53,7 @@ def index_of(key: bytes) -> tuple[int, int, int]:
 
 
 def index_range(state_class: int, queue_type: int | None = None) -> tuple[bytes, bytes]:
-    """(start, stop) of a scan over one state class, or over one queue type in it."""
+    """Return the (start, stop) of a scan over one class of states, or one queue and task type in it."""
     if queue_type is None:
         prefix = bytes((state_class,))
     else:
@@ -80,7 +82,7 @@ def minute_of(key: bytes) -> int:
 
 
 def name_key(name: str) -> bytes:
-    """Key of UNIQUE, QUEUE and META. Byte order of UTF-8 is code point order."""
+    """Encode a name as a key of UNIQUE, QUEUE or META. UTF-8 sorts in code point order."""
     return name.encode()
 
 

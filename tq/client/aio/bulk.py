@@ -29,7 +29,7 @@ from tq.model.parsing import Duration, Timestamp, duration_ms
 from tq.model.task import CANCELLED, DEAD_LETTER
 
 STEP_TRIES_MAX = 3
-"""How often a step is sent while its outcome is unknown."""
+"""How often one request of a bulk action is sent while its outcome is unknown."""
 
 Call: TypeAlias = Callable[[Any], Awaitable[Any]]
 Change: TypeAlias = messages.CancelMany | messages.RetryMany | messages.ReplayMany | messages.Purge
@@ -142,8 +142,8 @@ class AsyncBulkMethods:
 
         Give at least one filter.
 
-        Tasks that are sent during the call stay. Without `force`, so do running tasks and their workflows,
-        and a warning says how many.
+        Tasks that are sent during the call are not cancelled. Without `force`, neither are running tasks and
+        their workflows, and a warning says how many were left.
 
         force, compensate: see `cancel_task`.
         """
@@ -227,13 +227,16 @@ def _required(wanted: TaskFilter) -> TaskFilter:
 
 
 async def _check_argument_names(call: Call, request: CountTasks) -> None:
-    """Warn if a filter has matched nothing because of a name."""
+    """Warn if a filter has matched nothing because no task has an argument of that name."""
     with suppress(TqError):  # the request has succeeded, and this is only advice
         warn_of_absent((await count_in_steps(call, request)).absent_arguments)
 
 
 async def find_moment(call: Call) -> AsOf | None:
-    """Return the broker's present moment, or None if the key may not count or the broker cannot."""
+    """Return the broker's present point in time, to bind a bulk action to, or None if it cannot be had.
+
+    That is so if the API key may not count tasks, or the broker does not support it.
+    """
     try:
         counts: TaskCounts = await call(CountTasks())
     except PermissionDenied, Unsupported:
@@ -258,7 +261,10 @@ async def count_in_steps(
 async def change_in_steps(
     call: Call, request: Change, on_step: Callable[[Changed], None] = lambda step: None
 ) -> Outcome:
-    """Return the sum of all steps. `on_step` gets each."""
+    """Send a bulk action's requests until it is done, and return their summed outcome.
+
+    `on_step` gets each.
+    """
     outcome = Outcome()
     while True:  # the cursor only advances
         reply, is_repeat = await _send_step(call, request)
@@ -294,7 +300,7 @@ async def _recount_cancelled(call: Call, wanted: TaskFilter, outcome: Outcome) -
 
 
 async def _send_step(call: Call, request: Change) -> tuple[Changed | Purged, bool]:
-    """Return the reply, and whether an earlier one was lost.
+    """Send one request of a bulk action. Return the reply, and whether an earlier reply was lost.
 
     A step that is bound to a moment may be sent again: what it has changed no longer matches.
     """

@@ -34,11 +34,11 @@ KEEPALIVE_SECONDS = 10.0
 IDLE_SECONDS = 10.0
 """Ping interval of idle connections, of which a broker may have thousands."""
 RECENT_DATA_SECONDS = 0.5
-"""How recent data must be to count as progress."""
+"""How recently data must have arrived for the connection to count as making progress."""
 CLOSE_SECONDS = 1.0
 """Time allowed for a graceful close before the socket is aborted."""
 UNSENT_REQUESTS_MAX = 48
-"""How many requests are written at once, so that the broker works on them while the loop makes more."""
+"""After how many queued requests they are written, so the broker works while the loop makes more."""
 RESUME_FRACTION = 0.75
 """The fraction of the in-flight limit at which blocked callers resume, so that they wake in batches."""
 
@@ -74,7 +74,10 @@ class ClientConnection(asyncio.Protocol):
         timeouts = Timeouts(ping_s, keepalive_s - ping_s, idle_s=max(IDLE_SECONDS, ping_s))
         self._silence = Silence(timeouts, self._received_at)
         self._check_at = -inf
-        """When the silence is checked next. No check is scheduled until `open` has succeeded."""
+        """When to check next whether the broker has been silent too long.
+
+        Nothing is checked before `open`.
+        """
         self._check_timer: asyncio.TimerHandle | None = None
         self._send_probe = SendBufferProbe()
         self._open_other = open_other

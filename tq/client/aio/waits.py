@@ -35,7 +35,7 @@ async def pause(seconds: float) -> None:
 
 
 current_scope = asyncio.get_running_loop
-"""Connections belong to the running event loop."""
+"""Returns what connections belong to: here, the running event loop."""
 
 
 def is_scope_closed(loop: asyncio.AbstractEventLoop) -> bool:

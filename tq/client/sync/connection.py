@@ -295,7 +295,7 @@ class ClientConnection:
     # ------------------------------------------------------------ leader and followers
 
     def _wait(self, waiter: ThreadWaiter) -> Reply:
-        """Lead or follow until the reply or the deadline, taking the mutex once per wake-up."""
+        """Wait for a reply or the deadline, reading the socket for all threads if no other thread does."""
         try:
             while waiter.value is None or waiter in self._present:
                 with self._mutex, self._step:
@@ -332,7 +332,7 @@ class ClientConnection:
         return waiter.value
 
     def _lead_if_alone(self, waiter: ThreadWaiter) -> float:
-        """Save `_wait` its first round, if no other thread waits. Return how long to poll first, or 0."""
+        """Become the reading thread at once if no other waits. Return how long to poll first, or 0."""
         if self._present or self._out or waiter.value is not None or self._is_tls_buffered():
             return 0.0
         if self._silence.question is not None:  # the caller that should have asked it had no time left
@@ -362,7 +362,7 @@ class ClientConnection:
             self._step_aside(waiter)
 
     def _step_aside(self, waiter: ThreadWaiter) -> None:
-        """Stop waiting, and wake another thread if there is no leader. Idempotent."""
+        """Stop waiting, and wake another thread if none is reading the socket. Idempotent."""
         self._present.pop(waiter, None)
         if self._leader is waiter:
             self._leader = None
@@ -372,7 +372,7 @@ class ClientConnection:
             self._close_socket_if_over()
 
     def _help_write(self, deadline: float) -> None:
-        """Flush a follower's unsent data; the leader may be polling only for reads."""
+        """Send this thread's unsent data, since the reading thread may be polling only for reads."""
         self._poll(WRITABLE, min(deadline - monotonic_s(), POLL_SECONDS_MAX))
         with self._mutex, self._step:
             self._write()
@@ -465,7 +465,10 @@ class ClientConnection:
         self._silence.expect(monotonic_s())
 
     def _check_silence(self, now: float) -> None:
-        """Apply the rules for a silent broker. A question is left for the leading thread to find."""
+        """Ping or drop a broker that has been silent for too long.
+
+        Asking other nodes is left to the reader.
+        """
         is_draining = self._send_probe.is_draining(self._sock)
         action = self._silence.check(now, is_draining=is_draining, is_repeatable=self._inflight.is_repeatable)
         if action is Action.LEAVE:

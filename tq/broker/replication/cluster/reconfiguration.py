@@ -61,7 +61,7 @@ class Reconfigurator:
         self._unfit = unfit
         self._replaced_disks: dict[str, str] = {}
         self._held: dict[str, tuple[int, float]] = {}
-        """Node -> (its match index, when that last changed)."""
+        """Each node's match index and when that last changed, to notice one that is stuck."""
         self._changes = asyncio.Lock()
         self._timer: TimerHandle | None = None
         self._task: Task[None] | None = None
@@ -216,7 +216,7 @@ class Reconfigurator:
                 )
 
     def _readmission(self) -> Callable[[dict[str, MemberSpec]], object] | None:
-        """Return the edit that demotes a member seen only with a new disk, if there is one."""
+        """Return the configuration change that demotes a member whose disk was replaced, if there is one."""
         replaced, self._replaced_disks = self._replaced_disks, {}
         for node, disk in replaced.items():
             if node in self._log.configuration.nodes and not self._is_connected(node):
@@ -236,7 +236,7 @@ class Reconfigurator:
         return None
 
     def _disk_recording(self) -> Callable[[dict[str, MemberSpec]], object] | None:
-        """Return the edit that logs newly seen disk ids.
+        """Return the configuration change that records newly seen disk ids, if there are any.
 
         A wiped node must learn them from the log, since the first peer it meets may have been wiped too.
         """

@@ -11,14 +11,14 @@ from tq.errors import NotLeader, TqError
 SUCCESSION_S = 0.3
 """A leader that has handed over or died usually has a successor within this time."""
 NO_LEADER_RETRY_MS = 200
-"""The pause that clients are asked for after that time."""
+"""The retry delay suggested to clients once there has been no leader for SUCCESSION_S."""
 
 
 class LeaderRedirect:
     """Builds a node's NotLeader errors."""
 
     def __init__(self, address_of: Callable[[str], str], clock: Monotonic) -> None:
-        """address_of: node id -> its client address, or empty if unknown."""
+        """Start without a known leader. `address_of` returns a node's client address, or "" if unknown."""
         self._address_of = address_of
         self._clock = clock
         self._led_until_s = -inf

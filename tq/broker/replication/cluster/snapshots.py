@@ -38,9 +38,9 @@ from tq.telemetry.logs import get_logger
 _log = get_logger("raft")
 
 SPARE_BYTES = 128 * 1024**2
-"""Headroom for the log and store, which keep growing during a transfer."""
+"""The disk space that receiving a snapshot must leave for the log and store, which keep growing."""
 BACKOFF_NS = 300 * 1_000_000_000
-"""How long offers are ignored after a rejection. Each makes the leader read its whole store again."""
+"""How long snapshot offers are ignored after a rejection. Each makes the leader read its whole store."""
 
 FreeBytes = Callable[[Path], int]
 

@@ -12,7 +12,7 @@ from tq.version import FLOOR_VERSION
 
 POLL_SECONDS = 0.25
 DIGEST_POLLS = 8
-"""The number of polls between two digests."""
+"""After how many polls a node sends its peers the next digest of its state."""
 
 _log = get_logger("raft")
 

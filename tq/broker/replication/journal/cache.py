@@ -22,12 +22,12 @@ KEPT_BYTES_MAX = 1024**3
 """The most bytes that are retained for a continuous backup that is behind. A start verifies them all."""
 TRIM_ENTRIES_MIN = 10_000
 TRIM_BYTES_MIN = 16 * 1024**2
-"""The fewest bytes that are worth the range tombstone of a trim."""
+"""The fewest bytes of journal entries worth trimming, since each trim leaves a range tombstone."""
 SMALL_DISK_WEIGHT = 8
-"""On a small disk each byte counts this many times, so the log is trimmed sooner and further."""
+"""The factor by which journal bytes count more on a small disk, so that it is trimmed sooner and further."""
 MARK_ENTRIES = 1_000
 MARK_BYTES = 1024**2
-"""The maximum distance between trim points."""
+"""The most bytes of entries between two points at which the journal can be trimmed."""
 
 
 class EntryCache:

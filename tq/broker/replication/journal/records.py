@@ -54,7 +54,7 @@ class LogSlice(NamedTuple):
 
 
 class HardState(NamedTuple):
-    """The durable state besides the entries.
+    """The journal's durable state other than its entries, such as the term and the vote.
 
     version: incremented by every change.
     base: the last trimmed entry.

@@ -54,14 +54,18 @@ MEMBERS_KEY = b"members"
 
 
 class _Put(NamedTuple):
-    """A new entry."""
+    """A queued change of the journal that adds an entry."""
 
     entry_id: EntryId
     record: bytes
 
 
 class _Delete(NamedTuple):
-    """Deletes range(start, stop). last: the last entry afterwards. cuts: truncations so far."""
+    """A queued change of the journal that deletes the entries in range(start, stop).
+
+    last: the last entry afterwards.
+    cuts: how many truncations there have been.
+    """
 
     start: int
     stop: int
@@ -70,7 +74,7 @@ class _Delete(NamedTuple):
 
 
 class _Members(NamedTuple):
-    """The configuration as of the log's base."""
+    """A queued change of the journal that stores the membership as of the log's base."""
 
     record: bytes
 
@@ -168,7 +172,7 @@ class Journal:
 
     @property
     def members(self) -> bytes:
-        """The cluster's configuration as of base; empty until `set_members`."""
+        """The cluster's encoded membership as of the last trimmed entry. It is empty until `set_members`."""
         return self._members
 
     @property
@@ -287,7 +291,7 @@ class Journal:
         return LogSlice(entry_id, tuple((entry.term, entry.data) for entry in found))
 
     def read(self, start: int, *, entries_max: int, bytes_max: int) -> list[Entry]:
-        """Entries from `start` on, as many as fit and at least one if there is one; only what was written.
+        """Read as many written entries from `start` on as fit, and at least one if there is one.
 
         Reads the disk: call it on the disk thread. Raises StoreDamaged.
         """

@@ -52,7 +52,9 @@ class PendingProposals:
         self._waiting[index] = _Proposal(term, data, deadline, done)
 
     def data(self, index: int, term: int) -> bytes | None:
-        """The object that was proposed, if it is this entry."""
+        """Return the very bytes object that this node proposed, if the entry at this index and term is that
+        one.
+        """
         found = self._waiting.get(index)
         return found.data if found is not None and found.term == term else None
 
@@ -98,7 +100,7 @@ class PendingProposals:
 CAUGHT_UP_ENTRIES = 256
 """How far an observer may lag and still be promoted: one append. Under load it never has the last entry."""
 RESIGN_ELECTIONS = 4
-"""Maximum election timeouts between two attempts to resign, since each pauses writes."""
+"""How many maximum election timeouts lie between two attempts to resign, since each pauses writes."""
 
 
 class LeaderRequests:
@@ -182,7 +184,10 @@ class LeaderRequests:
             self._transfer_deadline = self._clock() + self._times.election_max
 
     def resign(self, unfit: Container[str]) -> None:
-        """Start a transfer if the fit voters form a quorum. Otherwise commits would wait for this node."""
+        """Hand over leadership if the voters with healthy disks form a quorum without this node.
+
+        Otherwise commits would still wait for it.
+        """
         if self._clock() < self._resigns_at or self._refusal() is not None:
             return
         voters = self._membership.current.voters

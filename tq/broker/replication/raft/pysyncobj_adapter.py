@@ -181,7 +181,7 @@ QUORUM_CHECK_SECONDS = 0.02
 
 
 class LibraryCallbacks(Protocol):
-    """The core's side of the overrides."""
+    """The core's callbacks, which the overridden methods of pysyncobj call."""
 
     may_campaign: bool
     """Whether the node may campaign in this tick, after a won pre-vote or a TimeoutNow."""
@@ -202,19 +202,28 @@ class SyncObjOverrides:
     view: LogView
 
     def _SyncObj__doApplyCommand(self, command: bytes) -> None:  # noqa: N802
-        """O1. Apply by index. The original unpickles, and an error in it stops heartbeats or miscounts."""
+        """Apply the next entry by its index (override O1).
+
+        The original unpickles, and an error in it stops heartbeats or miscounts.
+        """
         self.callbacks.apply()
 
     def _SyncObj__loadDumpFile(self, clearJournal: bool) -> None:  # noqa: N802, N803
-        """O2. The core handles snapshots. The original swallows errors and reports success."""
+        """Do nothing, because the core handles snapshots (override O2).
+
+        The original swallows errors and reports success.
+        """
         raise AssertionError("the Raft library wanted to load a dump")
 
     def _SyncObj__connectedToAnyone(self) -> bool:  # noqa: N802
-        """O3. Gate campaigns on the pre-vote. Otherwise every follower stall deposes the leader."""
+        """Allow a campaign only after a pre-vote (override O3).
+
+        Otherwise every follower stall deposes the leader.
+        """
         return self.callbacks.may_campaign
 
     def _SyncObj__parseChangeClusterRequest(self, command: bytes) -> None:  # noqa: N802
-        """O4-O6. Replaced by `membership`.
+        """Ignore membership changes, which `membership` handles instead (overrides O4 to O6).
 
         The original unpickles, loses the configuration on restart and allows two changes at once.
         """
@@ -226,7 +235,7 @@ class SyncObjOverrides:
         count: int | None = None,
         maxSizeBytes: int | None = None,  # noqa: N803
     ) -> list[Item]:
-        """O7. Return a bounded slice without data. The original copies any number of entries."""
+        """Return a bounded slice of entries without data (override O7). The original copies any number."""
         if fromIDx is None:
             return []
         return self.view.slice(fromIDx, min(count or APPLY_ENTRIES_MAX, APPLY_ENTRIES_MAX))
@@ -238,7 +247,7 @@ class SyncObjOverrides:
         """Do nothing, which saves time, since the thresholds are NEVER."""
 
     def _SyncObj__sendAppendEntries(self) -> None:  # noqa: N802
-        """O9. Replaced by `Replicator`.
+        """Send nothing, because `Replicator` sends the entries instead (override O9).
 
         The original sends the whole log without flow control, and floods empty messages during a dump.
         """

@@ -29,7 +29,10 @@ from tq.broker.replication.raft.messages import (
 NEVER = -1e18
 THROTTLED_ENTRIES_MIN = 16
 ENTRIES_PER_SECOND = 1_000
-"""The target catch-up rate: 20 s for the 20,000 retained entries, or 40 s at 500 new entries a second."""
+"""The target rate at which a lagging follower is sent entries.
+
+It catches up on the 20,000 retained entries in 20 s, or in 40 s at 500 new entries a second.
+"""
 PAUSE_SECONDS_MAX = 0.02
 SPARE_SECONDS = 0.02
 
@@ -100,9 +103,9 @@ class PeerProgress:
         self.match = 0
         """The highest index that the follower has synced and that matches our log."""
         self.pending = 0
-        """The seq of the append or chunk in flight, or 0."""
+        """The sequence number of the append or snapshot chunk in flight to the follower, or 0."""
         self.fence = 0
-        """The lowest seq of a rejection that is not stale (M5)."""
+        """The lowest sequence number at which the follower's rejection is not stale (M5)."""
         self.acked_seq = 0
         self.sent_at = NEVER
         self.heard_at = NEVER
@@ -113,13 +116,18 @@ class PeerProgress:
         """The peer's next entries, read from the disk."""
         self.is_fetching = False
         self.has_lost_entries = False
-        """The peer has lost entries that it acknowledged in this term, so it is sent no more (ID3)."""
+        """Whether the follower has lost entries that it acknowledged in this term.
+
+        It is then sent no more (ID3).
+        """
         self.is_sent_all = False
         """Whether the peer's last append reached the end of the log, so that it is not catching up."""
         self.spare_until = NEVER
-        """The peer is sent no entries before this time."""
+        """The time before which the follower is sent no entries, because a quorum does not need it."""
         self.needs_append = False
-        """The peer needs an append even without entries, since heartbeats commit only what one matched."""
+        """Whether the follower needs an append even without entries, since heartbeats commit only what
+        matched.
+        """
 
 
 class Replicator:
@@ -148,7 +156,10 @@ class Replicator:
         self.peers: dict[str, PeerProgress] = {}
         self.seq = 0
         self._fresh_seq = 0
-        """The lowest seq of an ack that follows our last stall, and so proves that the peer is alive."""
+        """The lowest sequence number sent after this node's last stall.
+
+        Only its ack proves that a peer is alive.
+        """
         self._commit = 0
         self._committed_at = NEVER
         """When the commit index last advanced."""
@@ -361,7 +372,7 @@ class Replicator:
         return False
 
     def pause_if_spare(self, peer: str, voters: Sequence[str]) -> None:
-        """After the peer's match index has advanced, pause it if a quorum had those entries without it."""
+        """Pause sending to a follower that has just acknowledged entries, if a quorum had them without it."""
         progress = self.peers[peer]
         holders = 1  # this node
         for voter in voters:

@@ -28,7 +28,7 @@ class PeerIdentity(NamedTuple):
 
 
 KNOWN_PEER = PeerIdentity()
-"""The default where disks are not checked."""
+"""The identity assumed for every peer where disks are not checked."""
 
 
 def recognises(configuration: Configuration, peer: str, shown: PeerIdentity) -> bool:
@@ -38,7 +38,7 @@ def recognises(configuration: Configuration, peer: str, shown: PeerIdentity) -> 
 
 
 class VoterIdentities:
-    """Tracks the peers' disk ids and the vouchers received."""
+    """Decides which peers count as voters, from their disk ids and what other voters attest about those."""
 
     def __init__(self, membership: Membership, node_id: str, disk: str) -> None:
         """Prepare to check disks. node_id, disk: this node's own."""
@@ -64,7 +64,7 @@ class VoterIdentities:
         return {node: disk for node in nodes if (disk := settled.disk(node))}
 
     def vouched(self, leader: str, disk: str) -> None:
-        """Record a voucher from a recognised voter."""
+        """Record that a recognised voter has attested this disk id for the node `leader`."""
         # Keep them all: a later voucher may name an older disk, which is harmless.
         self._vouched.add((leader, disk))
 

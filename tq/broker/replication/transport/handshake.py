@@ -43,9 +43,9 @@ AT_FLOOR = PeerVersions(FLOOR_VERSION, FLOOR_VERSION)
 
 class ConnectionPurpose(IntEnum):
     RAFT = 0
-    """Raft messages; one such connection per peer."""
+    """The connection carries Raft messages. There is one such connection per peer."""
     VISIT = 1
-    """Forwarded client requests, in the client protocol (docs/reference/protocol.md)."""
+    """The connection carries forwarded client requests, in the client protocol."""
 
 
 class PeerHello(NamedTuple):
@@ -107,6 +107,6 @@ def prove(secret: str, side: str, dialler: bytes, listener: bytes) -> bytes:
 
 
 def check_proof(accepted: Iterable[str], side: str, dialler: bytes, listener: bytes, proof: bytes) -> None:
-    """Raises AuthenticationFailed unless the proof was made with one of the accepted secrets."""
+    """Raise AuthenticationFailed unless the proof was made with one of the accepted secrets."""
     if not any(hmac.compare_digest(prove(secret, side, dialler, listener), proof) for secret in accepted):
         raise AuthenticationFailed("the peer does not know this cluster's secret")
