@@ -23,7 +23,7 @@ SEND_SECONDS_MIN = 5.0
 POLL_SECONDS = 20.0
 """The longest that one request waits for the answer."""
 REPLY_SECONDS = 2.0
-"""How much longer a request may take, and so how far an outage can overrun a caller's timeout."""
+"""How much longer than its wait a request may take, and so how far an outage can overrun a timeout."""
 RETRY_SECONDS = 0.1
 
 

@@ -32,7 +32,7 @@ from tq.model.parsing import Duration, Timestamp, duration_ms
 from tq.model.task import CANCELLED, DEAD_LETTER
 
 STEP_TRIES_MAX = 3
-"""How often a step is sent while its outcome is unknown."""
+"""How often one request of a bulk action is sent while its outcome is unknown."""
 
 Call: TypeAlias = Callable[[Any], Any]
 Change: TypeAlias = messages.CancelMany | messages.RetryMany | messages.ReplayMany | messages.Purge
@@ -143,8 +143,8 @@ class BulkMethods:
 
         Give at least one filter.
 
-        Tasks that are sent during the call stay. Without `force`, so do running tasks and their workflows,
-        and a warning says how many.
+        Tasks that are sent during the call are not cancelled. Without `force`, neither are running tasks and
+        their workflows, and a warning says how many were left.
 
         force, compensate: see `cancel_task`.
         """
@@ -228,13 +228,16 @@ def _required(wanted: TaskFilter) -> TaskFilter:
 
 
 def _check_argument_names(call: Call, request: CountTasks) -> None:
-    """Warn if a filter has matched nothing because of a name."""
+    """Warn if a filter has matched nothing because no task has an argument of that name."""
     with suppress(TqError):  # the request has succeeded, and this is only advice
         warn_of_absent((count_in_steps(call, request)).absent_arguments)
 
 
 def find_moment(call: Call) -> AsOf | None:
-    """Return the broker's present moment, or None if the key may not count or the broker cannot."""
+    """Return the broker's present point in time, to bind a bulk action to, or None if it cannot be had.
+
+    That is so if the API key may not count tasks, or the broker does not support it.
+    """
     try:
         counts: TaskCounts = call(CountTasks())
     except PermissionDenied, Unsupported:
@@ -259,7 +262,10 @@ def count_in_steps(
 def change_in_steps(
     call: Call, request: Change, on_step: Callable[[Changed], None] = lambda step: None
 ) -> Outcome:
-    """Return the sum of all steps. `on_step` gets each."""
+    """Send a bulk action's requests until it is done, and return their summed outcome.
+
+    `on_step` gets each.
+    """
     outcome = Outcome()
     while True:  # the cursor only advances
         reply, is_repeat = _send_step(call, request)
@@ -295,7 +301,7 @@ def _recount_cancelled(call: Call, wanted: TaskFilter, outcome: Outcome) -> Outc
 
 
 def _send_step(call: Call, request: Change) -> tuple[Changed | Purged, bool]:
-    """Return the reply, and whether an earlier one was lost.
+    """Send one request of a bulk action. Return the reply, and whether an earlier reply was lost.
 
     A step that is bound to a moment may be sent again: what it has changed no longer matches.
     """

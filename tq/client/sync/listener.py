@@ -34,11 +34,11 @@ from tq.model.limits import KV_ITEMS_MAX
 CALL_SECONDS = 30.0
 """Timeout of one attempt to connect, register or read."""
 THROTTLED_SECONDS_MAX = 5.0
-"""How long a rate-limited request is repeated before the runner attends to other work."""
+"""How long a rate-limited request is repeated before the listener attends to other work."""
 POLL_SECONDS = 1.0
-"""How long a removal may take to reach the broker, since `unfollow` does not wake the runner."""
+"""How long a removal may take to reach the broker, since `unfollow` does not wake the listener."""
 IDLE_SECONDS = 10.0
-"""How long the runner stays with nothing to follow."""
+"""How long the background listener stays alive with nothing to follow."""
 
 _Stream: TypeAlias = Stream[Any]
 

@@ -26,7 +26,7 @@ class PublishedReader:
         self._call_timeout_s = call_timeout_s
 
     def read(self, task_id: str | UUID, name: str, timeout: Duration | None = 0) -> PublishedValues:
-        """Return the task's state and the value that it published as `name`, waiting up to `timeout` for one.
+        """Return the task's state and its published value `name`, waiting up to `timeout` or the task's end.
 
         The wait also ends when the task does.
 

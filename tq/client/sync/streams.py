@@ -24,7 +24,7 @@ from tq.protocol.validate import check_request
 POLL_SECONDS = 20.0
 """The longest that one request waits for a value."""
 REPLY_SECONDS = 2.0
-"""How much longer a request may take, and so how far an outage can overrun a reader's timeout."""
+"""How much longer than its wait a request may take, and so how far an outage can overrun a timeout."""
 RETRY_SECONDS = 0.1
 
 
@@ -91,7 +91,9 @@ class Streams:
 
 
 def _raise_if_over(task: TaskInfo, *, is_last: bool) -> None:
-    """Return if the task has been retried or has ended since the page was read, so that reading goes on."""
+    """Raise if a stream's reader must stop, or return if the task has been retried or ended since the
+    page.
+    """
     if is_last and task.has_ended and not task.succeeded:
         raise task.failure()
     if not is_last and not task.has_ended:

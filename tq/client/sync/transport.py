@@ -10,7 +10,7 @@ from tq.dialling.selector import Rng
 
 
 class ClientTransport(ConnectionPool):
-    """The pool for calls, with the two background services. Each starts on first use."""
+    """A client's connection pool, with its background listener and writer. Each starts on first use."""
 
     def __init__(self, options: PoolOptions, rng: Rng) -> None:
         super().__init__(options, rng)

@@ -22,8 +22,10 @@ from tq.model.parsing import Duration, duration_s
 from tq.protocol.validate import check_request
 
 QUEUE_BYTES_MAX = 16 * 1024 * 1024
-"""Unread items of one stream. Beyond it, a watch keeps the latest change per field and a subscription drops
-its oldest messages."""
+"""The most bytes of unread items in one watch or subscription.
+
+Beyond it, a watch keeps the latest change per field, and a subscription drops its oldest messages.
+"""
 ITEM_OVERHEAD_BYTES = 200
 WAIT_SECONDS_MAX = 3600.0
 """Longest single wait of a `get`."""

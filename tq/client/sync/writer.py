@@ -23,7 +23,7 @@ BATCH_BYTES_MAX = 2 * 1024 * 1024
 """The size at which a batch of writes ends."""
 BATCH_WRITES_MAX = 1_000
 IDLE_SECONDS = 0.2
-"""How long the runner stays without work. Until then it keeps the process from exiting."""
+"""How long the background writer stays alive without work. Until then it keeps the process from exiting."""
 
 _log = logging.getLogger("tq.client")
 
