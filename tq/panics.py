@@ -5,7 +5,7 @@ from typing import cast
 
 
 def failures() -> type[Exception]:
-    """Write `except failures()` to catch any Exception, and a panic.
+    """Return the class to catch in `except failures():`, which takes any Exception or a Rust panic.
 
     A panic is only a BaseException, and each library has a class of its own for it that cannot be imported.
     KeyboardInterrupt, GeneratorExit and a task's stop still pass.

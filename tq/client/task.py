@@ -40,9 +40,9 @@ class HasPolicy(Protocol):
 
 
 type PriorityLike = int | str
-"""0-255 (so a `Priority` too), or "high", "normal", "low"."""
+"""A task's priority: 0-255 (so a `Priority` too), or "high", "normal" or "low"."""
 type RetryLike = RetryPolicy | HasPolicy | Sequence[Duration]
-"""A policy, an object that provides one, or a list of delays."""
+"""A way to give retry delays: a policy, an object that provides one, or a list of delays."""
 
 WARNINGS_REMEMBERED_MAX = 1_024
 
@@ -219,7 +219,10 @@ def task_spec(
 
 
 def without_omissions(spec: TaskSpec) -> TaskSpec:
-    """Return a copy to which the broker adds no declared option, because its sender knows them all."""
+    """Return a copy in which no option counts as omitted, so that the broker adds no declared one.
+
+    It is for a sender that knows all the options itself.
+    """
     return _new_tuple(TaskSpec, (*spec[:-1], 0))
 
 

@@ -23,7 +23,10 @@ NO_CIPHER = TextCipher()
 
 
 def may_have_plain_key(listed: Limits, name: str, key: str) -> bool:
-    """Whether to send a key as plain text too. The broker must not see that of a breaker."""
+    """Whether an operator's command should also send a limit's key unencrypted.
+
+    The broker must not see the unencrypted key of a breaker.
+    """
     own = [each.key for each in listed.keys if each.name == name]
     is_complete = len(listed.keys) == listed.total_keys
     return key in own or not (is_complete or any(each.startswith(KEY_PREFIX) for each in own))

@@ -82,7 +82,10 @@ def _statements(file: str) -> Iterator[_Statement]:
 
 
 def _meant(statement: _Statement, names: Collection[str]) -> str:
-    """Return the name that a statement fails to set, if any. Ignoring it would select a default."""
+    """Return the variable among `names` that a malformed statement seems meant to set, if any.
+
+    Ignoring the statement would select a default.
+    """
     text = statement.name or statement.source
     if statement.name and "\n" in (statement.value or ""):  # a stray quote may have swallowed later lines
         text = statement.source

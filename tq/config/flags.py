@@ -55,7 +55,10 @@ def parse_flags(parser: ArgumentParser, arguments: Sequence[str]) -> dict[str, A
 
 
 def _may_be_app(word: Any) -> bool:
-    """Whether a word starts with a file or a package that exists. Nothing is imported."""
+    """Whether a command-line word could name an App: it starts with an existing file or package.
+
+    Nothing is imported.
+    """
     module = word.partition(":")[0]
     package = module.partition(".")[0]
     if os.path.exists(module) or package in sys.modules:

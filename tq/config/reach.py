@@ -1,4 +1,4 @@
-"""Whom a broker without API keys serves."""
+"""Which client addresses a broker without API keys serves."""
 
 from enum import IntEnum
 from functools import lru_cache
@@ -15,7 +15,7 @@ ADDRESSES_CACHED = 4_096
 
 
 class Reach(IntEnum):
-    """A set of callers' addresses. Each includes the ones before it."""
+    """Which client addresses a broker without API keys serves. Each value includes those before it."""
 
     LOOPBACK = 0
     """Only clients on this host, which is the default."""

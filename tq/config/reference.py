@@ -11,7 +11,10 @@ _UNSET: dict[tuple[str, ...], str] = {
     ("broker", "host"): "unset (binds `0.0.0.0`)",
     ("auth", "enabled"): "unset",
 }
-"""Settings that open the broker if the file states their field's default, so the page must not show it."""
+"""What the reference page shows as the default of the settings for which `unset` is the safe one.
+
+Writing the field's own default into a file would open the broker to more clients.
+"""
 
 
 def reference() -> str:

@@ -9,7 +9,7 @@ from tq.config.values import ValueType
 
 ENVIRONMENT_PREFIX = "TQ_"
 _NEEDS_SECTION = {("raft", "tls_ca"), ("backend", "kind"), ("worker", "app")}
-"""The settings whose short name would mislead.
+"""The settings whose flag must include the section's name.
 
 Alone, these would read as the CA of --tls-cert, the worker's --kind, and its argument.
 """
@@ -44,12 +44,12 @@ def required(value_type: ValueType, doc: str, *, secret: bool = False) -> Any:
 
 
 def section(cls: type[Any]) -> Any:
-    """Declare a nested section."""
+    """Declare a field that holds a nested section of the configuration."""
     return dataclasses.field(default_factory=cls, metadata={"section": cls})
 
 
 def sections(cls: type[Any], doc: str) -> Any:
-    """Declare a list of sections."""
+    """Declare a field that holds a list of sections, such as the API keys."""
     return dataclasses.field(default=(), metadata={"sections": cls, "doc": doc})
 
 

@@ -28,7 +28,10 @@ _LOCAL_HOSTS, _EVERY_HOST = {"localhost", "127.0.0.1", "::1"}, {"0.0.0.0", "::"}
 
 
 def apply(found: Collected, env: Mapping[str, str]) -> None:
-    """Add values and problems to `found`, or warn about variables that have no effect."""
+    """Add the settings in StackDuck's variables, and their problems, to `found`.
+
+    If the variables have no effect, warn about them instead.
+    """
     if found.values.get(_KIND) != "stackduck":
         _warn_if_unselected(found, env)
         return
@@ -96,7 +99,7 @@ def _listen(found: Collected, variables: Mapping[str, Variable]) -> None:
 
 
 def _avoid_redis_port(found: Collected) -> None:
-    """Move the default TCP port if the broker's own Redis has it, even one that is down at present."""
+    """Choose another default TCP port if the broker's own Redis uses it, even if that is down now."""
     url = next(filter(None, map(found.values.get, _paths("redis_url"))), "")
     host = str(found.values.get(_HOST, BrokerSection().host)).lower()
     if not _is_given(found, _TCP_PORT) and _has_default_port(str(url), host):

@@ -25,7 +25,7 @@ _GUARDED = (
     "raft.tls_",
 )
 _TOO_COMMON = ("directory", "keep", "interval-seconds")
-"""Keys that say nothing without their section."""
+"""Setting names that are too generic to be recognized in a variable without their section."""
 _KEY_LISTS = ("TQ_AUTH_API_KEYS", "TQ_API_KEYS")
 _LOCATION_WORDS = ("DIRECTORY", "FILE", "PATH", "URL")
 
@@ -52,7 +52,10 @@ class WatchedEnvironment(Mapping[str, str]):
 
 
 def problems(config: BrokerConfig, unread: Mapping[str, str]) -> Iterator[Problem]:
-    """Check the variables that the file does not name. One is no problem if its value is in effect anyway."""
+    """Yield a problem for each unread variable that seems meant to protect the broker or its data.
+
+    A variable is no problem if its value is in effect anyway.
+    """
     known = {flag.variable for model in (BrokerConfig, WorkerConfig) for flag in flags_of(model).values()}
     guarded = {
         variable_of(spelling): flag

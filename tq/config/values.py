@@ -52,7 +52,7 @@ class Peer(NamedTuple):
 
 
 class ValueType(Protocol):
-    """Reads one value from text."""
+    """The base class of the types of settings. Each parses a value from text."""
 
     @property
     def expected(self) -> str:
@@ -192,7 +192,7 @@ class Text:
 
 @dataclass(frozen=True)
 class Key:
-    """An API key."""
+    """The type of a setting that holds an API key."""
 
     expected: str = "a key without spaces"
 
@@ -329,7 +329,7 @@ class Size:
 
 @dataclass(frozen=True)
 class Listed:
-    """A YAML list, or a comma-separated string."""
+    """The type of a setting that holds a list: in YAML, or as a comma-separated string."""
 
     item: ValueType
     count_max: int = ADDRESSES_MAX
@@ -401,7 +401,7 @@ class Optional:
 
 
 def is_service_link(text: str) -> bool:
-    """Whether this is what Kubernetes and Docker links put in the variable NAME_PORT."""
+    """Whether a value is one that Kubernetes or a Docker link has put in a variable NAME_PORT."""
     return text.startswith(("tcp://", "udp://", "sctp://"))
 
 

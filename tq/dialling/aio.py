@@ -16,7 +16,7 @@ from tq.dialling.routes import REPEAT_S, STAGGER_S, Dial, Endpoint, Failure, Rou
 from tq.host import socket_error
 
 LAST_POLL_S = 0.02
-"""Added to a timeout once it has passed, so that a loop that was blocked first sees what has arrived."""
+"""Extra time after a timeout has passed, so that a loop that was blocked first sees what arrived."""
 
 _Opened = tuple[socket.socket, Endpoint]
 
@@ -106,7 +106,10 @@ async def _within[T](seconds: float, step: Awaitable[T]) -> T:
 
 
 async def _with_repeats(dial: Dial, first: Awaitable[_Opened | None]) -> _Opened | None:
-    """Wait for the first try. If it is slow, race others against it, and cancel it if one of those wins."""
+    """Wait for a connection attempt, and race further ones against it if it is slow.
+
+    The first is cancelled if another wins.
+    """
     loop = asyncio.get_running_loop()
     race: asyncio.Task[_Opened] | None = None
 
@@ -173,7 +176,7 @@ async def _connect_socket(sock: socket.socket, endpoint: Endpoint) -> None:
 
 
 def _with_reason(error: OSError) -> OSError:
-    """Replace the loop's own text, which does not say why."""
+    """Return the error with the system's description, since the event loop's text gives no reason."""
     return socket_error(error.errno) if error.errno and "Connect call failed" in str(error) else error
 
 

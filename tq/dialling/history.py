@@ -11,7 +11,7 @@ from tq.model.parsing import ADDRESSES_MAX, Address
 FIRST_TRY_S = 0.5
 """How long an address first gets to answer, if there is another to try. A dead host never refuses."""
 BRIEF_TRIES = 4
-"""How often a silent address gets a short try before it gets the whole timeout."""
+"""How many times a silent address is tried with a short timeout before it gets the whole one."""
 MEMORY_S = 60.0
 """How long a failure is remembered. Longer than a round of all addresses."""
 RECORDS_MAX = 2 * ADDRESSES_MAX
@@ -22,7 +22,7 @@ RECORDS_MAX = 2 * ADDRESSES_MAX
 class _Record:
     route: Route
     silences: int = 0
-    """Attempts that got no answer, since the last that did."""
+    """The number of attempts in a row that got no answer."""
     problem: str = ""
     failed_at_s: float = -inf
 
@@ -34,7 +34,7 @@ class DialHistory:
         self._now_s = now_s
         self._records: dict[Address, _Record] = {}
         self.distrusted: frozenset[Endpoint] = frozenset()
-        """Where a certificate did not verify, since any node last answered."""
+        """The endpoints whose certificate did not verify since any node last answered."""
 
     def route(self, address: Address) -> Route:
         return self._record(address).route
@@ -52,7 +52,7 @@ class DialHistory:
         self.distrusted = frozenset()
 
     def failed(self, dial: Dial, error: TqError, *, has_alternative: bool, is_cut_short: bool) -> TqError:
-        """Record a failure, and return the error to act on. See `NodeSelector.review`."""
+        """Record a failed attempt to connect, and return the error to act on. See `NodeSelector.review`."""
         address = dial.address
         record = self._record(address)
         if isinstance(error, NotLeader):

@@ -11,26 +11,29 @@ from tq.dialling.routes import Dial, Failure
 from tq.protocol.events import Welcomed
 
 PATIENCE_S = 0.4
-"""The silence before a ping, and again before the first question. Together they last about one election."""
+"""How long a node may be silent before a ping, and again before other nodes are asked who leads.
+
+Together the two last about one election.
+"""
 PATIENCE_S_MAX = 3.2
 FALSE_ALARM_MEMORY_S = 60.0
 PAUSE_S = 0.05
-"""The pause after the first answer that names no leader."""
+"""The pause before asking again, after the first answer that names no leader."""
 PAUSE_S_MAX = 0.8
 REACH_S = 0.25
-"""The time that TCP first gets. The whole attempt gets twice as much."""
+"""The first TCP timeout of a connection that asks who leads. The whole attempt gets twice that."""
 REACH_S_MAX = 1.0
 
 
 class Question(NamedTuple):
-    """An attempt to connect, only to read the WELCOME."""
+    """A connection attempt whose only purpose is to read from the WELCOME who leads."""
 
     dial: Dial
     timeout_s: float
 
 
 class LeaderInquiry:
-    """The questions of one connection to a cluster's node."""
+    """Asks a cluster's other nodes who leads, when the node of one connection has fallen silent."""
 
     def __init__(self, own: Dial, welcome: Welcomed) -> None:
         """Start an inquiry. own, welcome: the attempt that opened the connection, and the node's answer."""
@@ -51,7 +54,7 @@ class LeaderInquiry:
         return self._patience_s if now_s < self._patient_until_s else PATIENCE_S
 
     def begin(self) -> None:
-        """Forget the questions about an earlier silence."""
+        """Start over for a new silence, forgetting the earlier answers."""
         self.successor = ""
         """Where to find the new leader, once an answer has named one."""
         self._pause_s = PAUSE_S
@@ -65,7 +68,7 @@ class LeaderInquiry:
         return Question(Dial(route, self._reach_s), 2 * self._reach_s)
 
     def judge(self, dial: Dial, answer: Welcomed | None, now_s: float) -> float:
-        """Record how a question ended, and return the pause before the next step."""
+        """Record another node's answer about who leads, and return the pause before the next step."""
         if answer is None:
             return self._note_failure(dial)
         self._late_count = 0

@@ -23,7 +23,7 @@ def literal(address: Address) -> Sequence[Endpoint]:
 
 
 def look_up(route: Route) -> Sequence[Endpoint]:
-    """Return the route's endpoints. Nothing can interrupt it. Raises OSError."""
+    """Resolve a route's host name to its endpoints. Nothing can interrupt it. Raises OSError."""
     began_s = monotonic_s()
     if kept := route.kept(began_s):
         return kept
@@ -36,7 +36,7 @@ def look_up(route: Route) -> Sequence[Endpoint]:
 
 
 def record_answer(route: Route, rows: Sequence[tuple[Any, ...]], began_s: float) -> Sequence[Endpoint]:
-    """Tell the route what `getaddrinfo` has just returned, and return those endpoints."""
+    """Record a result of `getaddrinfo` in the route, and return its endpoints."""
     found = list(dict.fromkeys(Endpoint(row[0], row[4]) for row in rows))
     route.looked_up(found, began_s, monotonic_s())
     return found
@@ -68,7 +68,7 @@ def look_up_in_background(route: Route) -> Future[Sequence[Endpoint]]:
 
 
 def look_up_ahead(first: Route, *others: Route) -> None:
-    """Wait for a slow name server now, so that the next attempts on these routes need not."""
+    """Resolve these routes' names now, so that later attempts need not wait for a slow name server."""
     began_s = monotonic_s()
     with suppress(OSError):  # the attempt reports it
         look_up(first)

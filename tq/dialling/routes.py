@@ -15,9 +15,9 @@ if TYPE_CHECKING:
     from concurrent.futures import Future
 
 STAGGER_S = 0.25
-"""How long one endpoint of a name is tried alone, before the next is tried beside it, as in RFC 8305."""
+"""How long one IP address of a name is tried before the next is tried in parallel, as in RFC 8305."""
 REPEAT_S = 0.5
-"""How long TCP stays unanswered before the only address is tried again beside it."""
+"""How long a TCP connect to the only address goes unanswered before a second starts in parallel."""
 REPEATS_MAX = 8
 SLOW_LOOKUP_S = 0.25
 """How slow a lookup must be for its result to be kept, since the attempt that began it may have given up."""
@@ -25,7 +25,10 @@ KEEP_ANSWER_S = 30.0
 """How long a lookup's answer is kept, which covers one search for the leader."""
 KEEP_FAILURE_S_MAX = 5.0
 KEEP_REFUSALS_MAX = 5
-"""The answer for the only address outlasts this many refusals, which may be those of a balancer's picks."""
+"""How many refused connections the cached lookup of the only address survives.
+
+Behind a load balancer, a refusal may come from just one of the nodes.
+"""
 LOOKUP_S_MAX = 30.0
 """The longest that one attempt waits for a lookup."""
 DEMOTED_MAX = 64
@@ -70,7 +73,7 @@ class Route:
             self._refusal_count = 0
 
     def kept(self, now_s: float) -> Sequence[Endpoint]:
-        """Return the answer of a recent slow lookup, or nothing. Raises its OSError if it failed."""
+        """Return the cached result of a recent slow lookup, or nothing. Raises its OSError if it failed."""
         kept = self._kept if now_s < self._kept_until_s else ()
         if isinstance(kept, OSError):
             raise kept
@@ -96,7 +99,7 @@ class Route:
 
 
 class Failure(StrEnum):
-    """The ways to fail that the choice of the next attempt depends on."""
+    """The kinds of connection failure that affect which address is tried next."""
 
     SILENT = "silent"
     """The lookup or TCP got no answer in time."""
@@ -114,16 +117,19 @@ class Dial:
     distrusted: frozenset[Endpoint] | None = None
     """The endpoints at which an untrusted certificate ends the search. None stands for all."""
     is_listed: bool = True
-    """False for an address that only a follower named."""
+    """Whether the address is a configured one. False if only a follower's redirect named it."""
     is_repeated: bool = False
-    """Whether TCP is tried again beside an unanswered try, which a balancer may have sent to a lost host."""
+    """Whether an unanswered TCP connect is repeated in parallel.
+
+    A load balancer may have sent it to a host that is down.
+    """
     listed: Sequence[Route] = ()
     """The program's configured addresses, where it can ask who leads if this node falls silent."""
     endpoints: Sequence[Endpoint] = ()
-    """The lookup's answer, in the order in which to try it."""
+    """The IP addresses that the lookup returned, in the order in which to try them."""
     lookup_s: float = 0.0
     refusals: dict[Endpoint, OSError] = field(default_factory=dict)
-    """The endpoints of a race that failed before the timeout."""
+    """The error of each endpoint that failed before the timeout."""
     reached: Endpoint | None = None
     """The endpoint that accepted the TCP connection."""
     failure: Failure | None = None
@@ -132,7 +138,7 @@ class Dial:
 
     @classmethod
     def of(cls, target: Dial | Address | str) -> Dial:
-        """Return the given attempt, or a single one on an address. Raises BadRequest."""
+        """Return `target` if it is a Dial, or else a Dial for that address. Raises BadRequest."""
         if isinstance(target, Dial):
             return target
         return cls(Route(parse_address(target) if isinstance(target, str) else target))
@@ -150,11 +156,14 @@ class Dial:
         return min(self.reach_s + (timeout_s if self.is_listed else 0.0), LOOKUP_S_MAX)
 
     def tcp_timeout_s(self, left_s: float) -> float:
-        """Return the time for TCP, in which even the last endpoint gets `reach_s`."""
+        """Return the timeout for opening TCP, long enough for even the last endpoint to get `reach_s`."""
         return min(self.reach_s + STAGGER_S * (len(self.endpoints) - 1), left_s)
 
     def repeats(self) -> Iterator[Endpoint]:
-        """Yield the endpoints to try again, one each REPEAT_S. They take turns, and none that has refused."""
+        """Yield the endpoints to try again in parallel, one every REPEAT_S.
+
+        They take turns, except those that have refused.
+        """
         for turn in range(REPEATS_MAX if self.is_repeated else 0):
             if silent := [each for each in self.endpoints if each not in self.refusals]:
                 yield silent[turn % len(silent)]

@@ -25,31 +25,37 @@ from tq.model.parsing import parse_addresses as parse_addresses
 from tq.protocol.operations import OPERATIONS, Idempotency
 
 BACK_OFF_FIRST_S = 0.05
-"""Initial backoff."""
+"""The first backoff after a failed attempt to connect."""
 BACK_OFF_CAP_S = 3.0
 """The longest backoff, which bounds the extra delay after an outage ends."""
 BALANCED_TRIES = 4
-"""Failures in a row before a backoff, if the only address has led to a cluster. A balancer picks anew."""
+"""How many times in a row a cluster's only configured address is tried without a backoff.
+
+It is probably a load balancer, which picks a node anew each time.
+"""
 ELECTION_DOUBLINGS = 2
-"""Backoff doublings on NotLeader. An election takes about a second, and further doubling could add another.
+"""How often the backoff doubles after NotLeader errors.
+
+An election takes about a second, and further doubling could add another.
 """
 ELECTION_TRIES = 20
-"""After this many NotLeader errors (about three seconds), the backoff grows again."""
+"""The number of NotLeader errors (about three seconds) after which the backoff grows again."""
 RETRY_AFTER_SPREAD = 0.1
 """Jitter added to a broker's retry-after, as a fraction."""
 HINT_REACH_S = 0.4
 """Time to reach a leader that is not among the configured addresses. Doubles with each round of a search."""
 ROUND_SKIPS_MAX, ROUND_S = 12, 1.0
-"""A round of a search ends after this many redirects or this long. Twelve random picks of three nodes miss
-the leader less than once in a hundred times.
+"""How many redirects, and how long, before a leader's unreachable address is tried again.
+
+Twelve random picks of three nodes miss the leader less than once in a hundred times.
 """
 SKIP_PAUSE_S = 0.02
-"""Backoff after a skipped hint. Doubles with each round."""
+"""The backoff after ignoring a redirect to an unreachable leader. It doubles with each round."""
 ROUND_DOUBLINGS_MAX = 4
 FULL_SECONDS = 10.0
 """How long a refusal at the connection limit explains later failures, such as redirects to that node."""
 SEARCH_IDLE_S = 10.0
-"""How long a search lasts without a redirect or failure. Longer than any backoff."""
+"""How long without a redirect or failure ends a search for the leader. Longer than any backoff."""
 UNREACHABLE_HINTS_MAX = 16
 
 
@@ -131,7 +137,10 @@ class NodeSelector:
         return self._history.failed(dial, error, has_alternative=has_alternative, is_cut_short=is_cut_short)
 
     def follow_successor(self, dial: Dial) -> None:
-        """Turn to the new leader, if the attempt's connection was left for one. Only the first call acts."""
+        """Select the new leader if `dial`'s connection was closed because of one.
+
+        Only the first call acts.
+        """
         if successor := dial.successor:
             dial.successor = ""
             self.leave(dial.address)
@@ -207,7 +216,7 @@ class NodeSelector:
         return type(error)(text, retry_after_ms=error.retry_after_ms, leader=error.leader)
 
     def _with_cause(self, error: BrokerUnavailable) -> TqError:
-        """Name a full node or an unreachable leader."""
+        """Add the likely cause to an error: a node at its connection limit, or an unreachable leader."""
         if self._full is not None:
             address, refusal, at_s = self._full
             if self._now_s() - at_s < FULL_SECONDS and refusal.text not in error.text:
@@ -237,7 +246,10 @@ class NodeSelector:
         self._search = _Search(hint, self._now_s(), rounds)
 
     def _skips(self, hint: Address) -> bool:
-        """Count a redirect to an unreachable hint. Returns False when it is time to try the hint again."""
+        """Count a redirect to an unreachable leader, and return whether to ignore it.
+
+        Returns False when it is time to try that address again.
+        """
         now_s = self._now_s()
         search = self._search = self._active_search() or _Search(hint, now_s, 0)
         search.leader, search.active_at = hint, now_s
@@ -249,7 +261,10 @@ class NodeSelector:
 
 
 class _Search:
-    """One round of a search. `leader` is the unreachable address that the latest redirect named, if any."""
+    """One round of looking for the leader through the configured addresses.
+
+    `leader` is the unreachable address that the latest redirect named, if any.
+    """
 
     def __init__(self, leader: Address, now_s: float, rounds: int) -> None:
         self.leader: Address | None = leader

@@ -41,11 +41,11 @@ class Timeouts(NamedTuple):
     """How long a connection may be silent."""
 
     ping_s: float
-    """The silence before a ping."""
+    """How long the node may be silent before it is pinged."""
     answer_s: float
-    """The time that the node then has to send anything."""
+    """How long the node has after a ping to send anything."""
     idle_s: float = inf
-    """The silence before a ping while nothing is awaited."""
+    """How long the node may be silent before it is pinged, while no reply or push is awaited."""
     counts_while_idle: bool = False
     """Whether `ping_s` and `answer_s` also apply while nothing is awaited."""
 
@@ -70,12 +70,15 @@ class Action(StrEnum):
 
 
 class Silence:
-    """Follows the silence of one connection, which calls `check` at `due_s`. Any method may move it."""
+    """Decides when one connection pings its silent node, asks others who leads, or gives up.
+
+    The connection calls `check` at `due_s`, which any method may change.
+    """
 
     def __init__(self, timeouts: Timeouts, now_s: float) -> None:
         self.timeouts = timeouts
         self.inquiry: LeaderInquiry | None = None
-        """The inquiry about the leader, after the handshake with a cluster's node. Rules 5 to 10 need it."""
+        """Asks other nodes who leads. Set after the handshake with a cluster's node, for rules 5 to 10."""
         self._has_pinged = False
         self.heard(now_s, Awaited.NOTHING)
 
@@ -102,7 +105,7 @@ class Silence:
             self._inquiry_due_s = max(self._inquiry_due_s, now_s + REPEAT_S)
         self._has_pinged = False
         self.question: Question | None = None
-        """The question whose result is awaited. Data from the node withdraws it."""
+        """The pending question to another node about who leads. Data from this node cancels it."""
 
     def expect(self, now_s: float) -> None:
         """Record that a request or a wait has begun."""
@@ -136,13 +139,13 @@ class Silence:
         return Action.WAIT
 
     def answered(self, question: Question, answer: Welcomed | None, now_s: float) -> None:
-        """Record the result of a question: a WELCOME, or None if it failed."""
+        """Record what another node said about who leads: its WELCOME, or None if connecting failed."""
         if question is self.question and self.inquiry is not None:
             self.question = None
             self._inquiry_due_s = now_s + self.inquiry.judge(question.dial, answer, now_s)
 
     def explain(self) -> str:
-        """Say why the node is left, in words that follow its address."""
+        """Say why the connection is given up, as a phrase to follow the node's address."""
         if self.successor:
             return "did not respond, and had been replaced as leader"
         return f"did not respond for {self.timeouts.ping_s + self.timeouts.answer_s:g} s"

@@ -13,7 +13,7 @@ _PIDFD_GET_INFO, _PIDFD_INFO_EXIT = 0xC040FF0B, 1 << 3
 _PIDFD_INFO = Struct("Q52xi")
 """The mask and the exit status in Linux's `struct pidfd_info`."""
 _STATE, _EXIT_STATUS = 0, 49
-"""Positions in /proc/PID/stat, after the command."""
+"""The positions of two fields in /proc/PID/stat, counted from after the command's name."""
 _PR_SET_CHILD_SUBREAPER, _PR_GET_CHILD_SUBREAPER = 36, 37
 _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD, _M_ARENA_MAX = -1, -3, -8
 

@@ -24,9 +24,12 @@ HAS_SIGNALS = hasattr(signal, "SIGKILL")
 KILL_SIGNAL = signals_named("SIGKILL", "SIGTERM")[0]
 HANGUP_SIGNALS = signals_named("SIGHUP")
 STACK_SIGNAL = _private_signal(3, "SIGURG")
-"""Asks another process for its stacks. It is 0 on Windows."""
+"""The signal that asks another process to dump its stacks. It is 0 on Windows."""
 WAKE_SIGNAL = _private_signal(4, "SIGVTALRM", "SIGINT")
-"""Ends a sleep of a child's main thread. On Windows only SIGINT does, and Ctrl-C does not reach a child."""
+"""The signal that interrupts a sleep of a child's main thread.
+
+On Windows only SIGINT does that, and Ctrl-C does not reach a child.
+"""
 
 
 def ignore_hangups() -> None:

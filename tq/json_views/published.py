@@ -36,7 +36,10 @@ class ShownValue(NamedTuple):
 
 
 def shown_values(reply: PublishedValues) -> list[ShownValue]:
-    """Decode the smallest values, up to DISPLAY_BYTES_MAX in all, because this runs on the event loop."""
+    """Decode a task's published values for display, smallest first.
+
+    It stops at DISPLAY_BYTES_MAX in all, because this runs on the event loop.
+    """
     left_bytes = DISPLAY_BYTES_MAX
     shown = []
     for name, value in sorted(reply.values, key=lambda each: len(each.value)):
@@ -47,7 +50,7 @@ def shown_values(reply: PublishedValues) -> list[ShownValue]:
 
 
 def shown_value(name: str, reply: PublishedValues) -> ShownValue:
-    """Describe the reply to a read of one name, which may have no value."""
+    """Prepare one published value for display. The reply may have no value for the name."""
     return shown_values(reply)[0] if reply.values else ShownValue(name, reply.state)
 
 

@@ -60,7 +60,7 @@ def items_of(page: StreamPage, after: int) -> Iterator[StreamItem]:
 
 
 def first_items(page: StreamPage, after: int) -> StreamItems:
-    """Cut the page once it has DISPLAY_BYTES_MAX of values to decode."""
+    """Decode the items of a stream's page for display, until they reach DISPLAY_BYTES_MAX."""
     count, size = 0, 0
     while count < len(page.values) and size < DISPLAY_BYTES_MAX:
         count, size = count + 1, size + len(page.values[count])

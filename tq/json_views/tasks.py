@@ -100,7 +100,7 @@ def _result_bytes(task: TaskView) -> int:
 
 
 def inline_result(task: TaskView) -> bytes | None:
-    """Return a task's result, or None for a reference, which a reader must not take for the result."""
+    """Return a task's result, or None if it is only a reference to a result that is read in pages."""
     return None if result_error(task) else task.result
 
 

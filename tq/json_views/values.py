@@ -27,7 +27,7 @@ StatusName: TypeAlias = Literal[
     "cancelled",
     "expired",
 ]
-"""The statuses, in the order of the released schema, which generated clients may number."""
+"""The names of the statuses, in the order of the released schema, as generated clients may number them."""
 
 
 def iso_timestamp(ms: int) -> str | None:
@@ -87,6 +87,6 @@ BYTES_OR_NULL = nullable(JsonType({"contentEncoding": "base64", "type": "string"
 INTEGER_IF_KNOWN = nullable(JsonType(INTEGER.schema, known))
 """The JSON type of an integer that is null for -1."""
 CURSOR = or_null(JsonType(TEXT.schema, str))
-"""An opaque string, or null at the end."""
+"""The JSON type of a page's cursor: an opaque string, or null after the last page."""
 STATUS = one_of(get_args(StatusName), STATUS_OF_STATE.get)
 """The JSON type of a status, converted from a task's state."""

@@ -62,7 +62,7 @@ class View[T]:
             self.definitions.update(field.type.definitions)
 
     def encode_values(self: View[SimpleNamespace], **values: object) -> Document:
-        """Encode a view whose values do not come from one reply."""
+        """Encode the object from separately given values, instead of reading them from one reply."""
         return self.encode(SimpleNamespace(**values))
 
 
@@ -88,7 +88,7 @@ def or_null(base: JsonType | View[Any]) -> JsonType:
 
 
 def itself[T](source: T) -> T:
-    """The source of a nested view that reads the same object."""
+    """Return the argument. As a field's `source`, it makes a nested view read the same object."""
     return source
 
 

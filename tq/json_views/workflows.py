@@ -26,7 +26,7 @@ STEP_STATUSES = ("waiting", "done", "failed", "timed_out")
 
 
 class PlacedNode(NamedTuple):
-    """A node with the id of its chain, group or caller."""
+    """A node of a workflow tree, with the id of its chain, group or caller."""
 
     node: NodeView
     parent_id: bytes | None
@@ -48,7 +48,7 @@ def with_parents(tree: WorkflowTree) -> Iterator[PlacedNode]:
 
 
 def decodable_steps(page: StepPage, offset: int) -> DecodableSteps:
-    """Cut the page that starts at `offset` once it has DISPLAY_BYTES_MAX of values to decode."""
+    """Shorten a page of steps so that its values to decode stay within DISPLAY_BYTES_MAX."""
     steps, size = [], 0
     for step in page.steps:
         steps.append(step)

@@ -24,12 +24,12 @@ class Alert(NamedTuple):
 
 
 def subject_of_problem(problem: str) -> str:
-    """Return what identifies a problem of a health report: its text without the figures, which change."""
+    """Return a health problem's text without its figures, which change, so that it can be recognized."""
     return re.sub(r"(?<![\w-])\d[\d,.]*", "N", " ".join(problem.split()))[:SUBJECT_CHARS_MAX]
 
 
 def repeats_problem(alert: Alert, problems: Iterable[str]) -> bool:
-    """Whether the alert stands for one of the problems of a health report."""
+    """Whether the alert reports the same thing as one of the problems of a health report."""
     return alert.name == "problem" and alert.subject in map(subject_of_problem, problems)
 
 

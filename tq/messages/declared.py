@@ -56,7 +56,9 @@ class DeclaredOptions(NamedTuple):
     def for_attempts(
         self, omitted: int, timeout_ms: int, max_retries: int, retry: RetryPolicy | None
     ) -> tuple[int, int, RetryPolicy | None]:
-        """Return a task's three options, with the declared ones in place of those that it has `omitted`."""
+        """Return a task's timeout, `max_retries` and retry policy, using the declared ones where
+        `omitted`.
+        """
         if omitted & OMITS_TIMEOUT:
             timeout_ms = self.timeout_ms
         if omitted & OMITS_OTHERS:

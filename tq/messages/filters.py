@@ -14,7 +14,7 @@ from tq.model.task import DEAD_LETTER, EXPIRED, NameOrEmpty
 
 SEARCH_CHARS_MAX = 255
 ENTRIES_MAX = 8
-"""How often one filter may have `argument`, and likewise `metadata` and `published`."""
+"""The most `argument` conditions in one filter, and likewise `metadata` and `published`."""
 
 _Entries: TypeAlias = Annotated[
     tuple[Annotated[str, Bounds(1, SEARCH_CHARS_MAX)], ...], Bounds(0, ENTRIES_MAX)
@@ -78,7 +78,7 @@ class TaskFilter(NamedTuple):
 
     @property
     def reads_content(self) -> bool:
-        """Whether the filter's matches tell something about what tasks contain."""
+        """Whether the filter looks at what tasks contain, so that its matches reveal something about that."""
         return bool(self.argument or self.metadata or self.published or self.key or self.release)
 
     def check(self, *, is_search: bool = False) -> TaskFilter:

@@ -56,7 +56,10 @@ class SetLimit(NamedTuple):
     reason: Annotated[str, _SINCE_10] = ""
 
     def with_values(self, values: Mapping[str, int], rate_period_ms: int = 1_000) -> SetLimit:
-        """Return the request that changes these of OVERRIDE_VALUES. A rate is its count; 0 clears one."""
+        """Return a copy of the request that sets these values, which are named in OVERRIDE_VALUES.
+
+        A rate is given as its count, and 0 clears a value.
+        """
         needs_names = not all(values.values()) or ("burst" in values and "rate" not in values)
         return self._replace(
             concurrency=values.get("concurrency", 0),
@@ -178,7 +181,7 @@ class Limits(NamedTuple):
 
 
 def override_of(request: SetLimit, reply: LimitSet) -> LimitOverride:
-    """Return the override that a SetLimit has left.
+    """Return the override that is in effect after a SetLimit request.
 
     A broker that does not report the override has replaced it with the request's values.
     """

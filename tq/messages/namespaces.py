@@ -6,7 +6,7 @@ from tq.model import limits
 from tq.model.bounds import Bounds
 
 BROKER_RETENTION = -1
-"""A retention period that follows the broker's configuration."""
+"""The value of a retention period that means: use the broker's configuration."""
 
 _Name: TypeAlias = Annotated[str, Bounds(1, limits.NAMESPACE_CHARS_MAX)]
 _Quota: TypeAlias = Annotated[int, Bounds(0, limits.NAMESPACE_QUOTA_MAX)]

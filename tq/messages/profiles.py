@@ -72,7 +72,7 @@ class ReportProfile(NamedTuple):
 
 
 def merged(places: list[ProfilePlace]) -> tuple[ProfilePlace, ...]:
-    """Add up the amounts of each place, and return the largest."""
+    """Merge the profiles of several workers: add up the amounts of each place, and return the largest."""
     amounts: dict[ProfilePlace, int] = {}
     for place in places:
         key = place._replace(amount=0)

@@ -17,7 +17,7 @@ _SINCE_4 = Since(4, cluster_version=4)
 
 
 CONTINUED = b"\xc0"
-"""The checkpoint of a task that had one when it continued as new."""
+"""The checkpoint that replaces a stream's own when its task continues as new."""
 
 
 class Emit(NamedTuple):
@@ -83,5 +83,8 @@ class StreamPage(NamedTuple):
         return len(self.values) + (self.restarted_attempt > 0)
 
     def is_last(self, after: int) -> bool:
-        """Whether the task has ended, and no item follows this reply to a request with `after`."""
+        """Whether this is the stream's last page: the task has ended, and no item follows.
+
+        `after` is that of the request.
+        """
         return self.state >= COMPLETED and after + self.item_count >= self.total

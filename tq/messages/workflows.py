@@ -24,7 +24,7 @@ STEP, SLEEP, CALL, SIGNAL, COMPENSATION = 0, 1, 2, 3, 4
 WAITING, DONE, FAILED, TIMED_OUT = 0, 1, 2, 3
 """Step states; see `Step`."""
 NO_PROGRESS = -1
-"""The `StepRef.depth` of a step that never resets the count of failures."""
+"""The value of `StepRef.depth` for a step whose saving does not reset the task's count of failures."""
 CANCELLED_TEXT = "the task cancelled it"
 """The error of a step, or of the wait for a signal, that the task's own code has cancelled."""
 
@@ -34,7 +34,7 @@ _SINCE_5, _HINT_5 = Since(5, cluster_version=5), Since(5, cluster_version=5, is_
 _SINCE_6 = Since(6, cluster_version=6)
 _HINT_9 = Since(9, cluster_version=8, is_hint=True)
 _ROWS_MAX = 2 * (limits.STEPS_MAX + limits.SIGNALS_MAX)
-"""The most rows of steps.
+"""The most step records of a task, of all kinds.
 
 Cancelled waits can fill both limits. Signals and the compensations of calls can still be added then.
 """

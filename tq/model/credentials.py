@@ -21,7 +21,7 @@ _JOINED_KEY = re.compile(rf"{_FLAG}(?![=-]|s?$)\s*(.+)", re.DOTALL)
 
 
 class ApiKey(str):
-    """A key whose repr is masked, so that no object that holds it can show it.
+    """An API key whose repr is masked, so that no object that holds it can show it.
 
     `source` names where it was given, for errors. A leading byte-order mark is dropped.
     """
@@ -45,7 +45,7 @@ def optional_key(text: str | None, source: str = "api_key") -> ApiKey | None:
 
 
 def check_sendable(key: str) -> None:
-    """Raise AuthenticationFailed, naming the key's source, if no broker would read a HELLO with this key."""
+    """Raise AuthenticationFailed, naming the key's source, if the key cannot be sent in a HELLO."""
     problem = damage_of(key)
     if not problem and len(key) > TOKEN_CHARS_MAX:
         problem = f"has {len(key)} characters; a key has at most {TOKEN_CHARS_MAX}"
@@ -82,7 +82,7 @@ def masked_repr(settings: Any, secret: str = "api_key") -> str:
 
 
 def stray_keys(arguments: Sequence[str]) -> list[str]:
-    """Return the words that may be keys which a missing or extra space has parted from their flag.
+    """Return the command-line words that may be API keys which a typo has separated from their flag.
 
     `--api-key= WORD` is not refused, because it is also what an empty variable leaves.
     """

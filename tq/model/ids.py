@@ -51,7 +51,7 @@ def to_text(task_id: bytes) -> str:
 
 
 def parts_of(text: str) -> tuple[str, str] | None:
-    """Return the beginning and the end of an id as lists abbreviate it, or None for other text."""
+    """Parse an abbreviated id, as lists show it, into its beginning and end. None for other text."""
     found = re.fullmatch(_ABBREVIATED, text.lower())
     return None if found is None else (found[1] or found[3] or "", found[2] or "")
 

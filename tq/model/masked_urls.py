@@ -18,12 +18,12 @@ _HOST_AND_PROPERTY = re.compile(r"[\w.-]+(?::\d{1,5})?;\w+=", re.ASCII)
 _HOST_AND_PATH = re.compile(
     r"[\w.:\[\]-]+(?:/.*/$|/$|[/?;].*=)|(?:localhost|[\w-]+[.:][\w.:-]+|\[[\w:.]+\][:\d]*)/", re.ASCII
 )
-"""Text after an `@` that is not the rest of a password, although another `@` follows."""
+"""Matches the host and path after an `@`, to tell them from the rest of a password with an `@`."""
 _WITH_SPACES = re.compile(
     r'(?:[^\s"/?#:@\[]+:(?!\d*(?:[\s/?]|[^\w\s]+\s))[^\s"@]+(?: [^\s"@]+){0,3} [^\s"@]*'
     r'|[^\s"/?#:@]+ [^\s"/?#:@]+:[^\s"@]+)(?=@)'
 )
-"""A password or a user's name that has spaces."""
+"""Matches a password or a user's name that has spaces."""
 _QUERY_VALUE = re.compile(r"""([?&#][^\s"<>?&#=]*=)[^\s"<>&#]*[^\s"<>&#)\]}',.:;]""")
 """Matches a query's value. The punctuation at its end belongs to the sentence around the URL."""
 _PROPERTY = re.compile(

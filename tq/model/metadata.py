@@ -9,23 +9,38 @@ from tq.model.payloads import Readable
 from tq.model.task import METADATA_BYTES_MAX, TaskSpec
 
 SCHEDULED_AT = "tq.scheduled_at"
-"""The due time of the scheduled run that the task belongs to, in ISO 8601."""
+"""The metadata key for the due time of the task's scheduled run, in ISO 8601."""
 JSON_ARGUMENTS = "tq.json_arguments"
-"""The arguments were sent as JSON and repacked as msgpack. The value is the `tq.model.payloads.call_form`."""
+"""The metadata key which says that the arguments were sent as JSON and repacked as msgpack.
+
+The value is the `tq.model.payloads.call_form`.
+"""
 CONVERT = "tq.convert"
-"""The arguments may be plain data from another language, so a worker converts them to their annotations."""
+"""The metadata key that tells a worker to convert the arguments to their annotated types.
+
+They may be plain data from another language.
+"""
 INPUT_NAME = "tq.input_name"
-"""The parameter of an external task that the previous result of a chain stands for."""
+"""The metadata key that names the parameter of an external task which gets a chain's previous result."""
 LIMITS_OFF = "tq.limits_off"
-"""The declared limits that the sender turned off, separated by commas."""
+"""The metadata key that lists, with commas, the declared limits that the sender turned off."""
 ALIASES = "tq.aliases"
-"""The earlier names of the task's type, one a line. A task with such a name may stand for this one."""
+"""The metadata key that lists the earlier names of the task's type, one per line.
+
+A task with such a name may stand for this one.
+"""
 RESTARTS = "tq.restarts"
-"""What `ctx.restarts` adds to the broker's count, which starts at 0 in a task recovered from a backup."""
+"""The metadata key for the restarts that a task had before it was recovered from a backup.
+
+`ctx.restarts` adds them to the broker's count, which then starts at 0.
+"""
 PROPAGATED = "tq.propagated"
-"""The keys that the sender's OpenTelemetry propagator added beside the W3C trace, separated by commas."""
+"""The metadata key that lists, with commas, the keys that the sender's OpenTelemetry propagator added.
+
+The W3C trace keys are not among them.
+"""
 REQUEST_ID = "request_id"
-"""An application's entry, which becomes a field of the task's log lines."""
+"""The metadata key for an application's request id, which is added to the task's log lines."""
 
 _OWN_KEYS = (SCHEDULED_AT, JSON_ARGUMENTS, CONVERT, INPUT_NAME, LIMITS_OFF, ALIASES, RESTARTS)
 _RESTARTS_DIGITS_MAX = 18
@@ -59,7 +74,10 @@ def propagated_keys(metadata: Mapping[str, str]) -> list[str]:
 
 
 def earlier_restarts(metadata: Mapping[str, str]) -> int:
-    """Return 0 unless the entry holds a count. Any sender can set it."""
+    """Return the count in a task's RESTARTS metadata, or 0 if it is absent or invalid.
+
+    Any sender can set that entry.
+    """
     text = metadata.get(RESTARTS, "")
     return int(text) if text.isdecimal() and len(text) <= _RESTARTS_DIGITS_MAX else 0
 

@@ -88,7 +88,7 @@ RULES = (
 
 
 def early_expiry_error(task: TaskSpec, now_ms: int) -> BadRequest | None:
-    """Return the error for a task that is sent now, if its `expires` would end before it is due."""
+    """Return an error if a task that is sent now would expire before it is due."""
     wait_ms = task.schedule_at_ms - now_ms if task.schedule_at_ms else task.delay_ms
     if (flow := task.flow) is not None:
         wait_ms = max(wait_ms, min(flow.debounce_ms, flow.debounce_max_wait_ms or flow.debounce_ms))

@@ -43,7 +43,7 @@ class Parameters(NamedTuple):
 
 
 UNKNOWN = Parameters()
-"""Stands for a handler that declares no names."""
+"""The Parameters of a handler that declares no names."""
 
 
 def name_arguments(form: str, value: Any, candidates: Sequence[Parameters]) -> NamedArguments | None:

@@ -28,18 +28,24 @@ from tq.model.masked_urls import mask_urls
 from tq.model.zones import zone_name
 
 DISPLAY_BYTES_MAX = 64 * 1024
-"""The most data that is decoded for display by default, because that runs on the broker's event loop."""
+"""The most bytes that are decoded for display by default, because that runs on the broker's event loop."""
 DISPLAY_DEPTH_MAX = 64
 FAILURE_CLASS = b"tq.errors:TaskFailed"
-"""Names the record that stands for a failed member in a group's result."""
+"""The class name of the record that stands for a failed member in a group's result."""
 ENCRYPTED_CLASS = b"tq:Encrypted"
-"""Names an encrypted value, whose contents are its key's id and bytes. See `tq.app.values.encryption`."""
+"""The class name of an encrypted value, which holds its key's id and the ciphertext.
+
+See `tq.app.values.encryption`.
+"""
 OFFLOADED_CLASS = b"tq:Offloaded"
-"""Names a reference to a value in an object store: its SHA-256, its size and whether it is a call."""
+"""The class name of a reference to a value in an object store.
+
+It holds the value's SHA-256, its size and whether it is a call.
+"""
 REFERENCE_CLASS = b"tq:Reference"
-"""Names a reference to a result that is read from the broker in pages. See `tq.workflows.results`."""
+"""The class name of a reference to a result that is read in pages. See `tq.workflows.results`."""
 CALL_WITHOUT_INPUT = b"\x92\x90"
-"""Begins an encrypted or offloaded call that has received no previous result."""
+"""The first bytes of an encrypted or offloaded call that has received no previous result."""
 _MICROSECOND = timedelta(microseconds=1)
 
 
@@ -114,11 +120,11 @@ ENCRYPTED_PREFIX: bytes = b"\x92" + msgpack.packb(msgpack.ExtType(Tag.OBJECT, EN
 OFFLOADED_PREFIX: bytes = b"\x92" + msgpack.packb(msgpack.ExtType(Tag.OBJECT, OFFLOADED_CLASS))
 REFERENCE_PREFIX: bytes = b"\x92" + msgpack.packb(msgpack.ExtType(Tag.OBJECT, REFERENCE_CLASS))
 REFERENCE_CODE = 95
-"""The extension that holds a reference's fields. A reader that does not know it fails."""
+"""The msgpack extension code of a reference's fields. A reader that does not know it fails."""
 REFERENCE_FIELDS = Struct(">16sQ?")
 FAILURE_PREFIX: bytes = b"\x92" + msgpack.packb(msgpack.ExtType(Tag.OBJECT, FAILURE_CLASS))
 SECRETS_PREFIX = b"\x84\xa7secrets"
-"""Begins a saved exception that has secrets: a map of four entries, of which they are the first."""
+"""The first bytes of a saved exception that has secrets: a map of four entries, with the secrets first."""
 _ENCRYPTED_TEXT = re.compile(r"(?:\[encrypted:[\w-]{32,}\]\n\n)?\[encrypted:[\w-]{32,}[]…]?")
 _KEY_ID_BYTES_MAX = 128
 _REFERENCE_BYTES_MAX = 64
@@ -375,7 +381,7 @@ def pack_call(document: object, field: str) -> bytes:
 
 
 def call_form(document: object) -> str:
-    """Return `array` or `object` if `pack_call` spreads the document over the parameters, else `call`."""
+    """Name the form of JSON arguments: `array` (positional), `object` (by keyword) or else `call`."""
     return split_call(document)[0]
 
 

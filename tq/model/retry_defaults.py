@@ -10,7 +10,8 @@ UNUSED_DELAYS = "retry lists delays, which only the custom strategy uses; set th
 
 
 def with_written_delays(policy: RetryPolicy) -> RetryPolicy:
-    """Lift the default cap where it would cut a written delay, or keep a long base from growing.
+    """Raise a retry policy's default cap if it would override the delays that the sender wrote.¶That is, if
+    it would cut a given delay, or keep a long base delay from growing.
 
     A given cap stays.
     """

@@ -31,14 +31,14 @@ ERROR_CHARS_MAX = 16 * 1024
 CRASH_LIMIT = 3
 """How many workers a task may crash before it is dead-lettered."""
 DRAIN_KILLS_MAX = 20
-"""A task may lose this many workers that were draining. Further ones count towards CRASH_LIMIT."""
+"""How many draining workers a task may lose before further ones count towards CRASH_LIMIT."""
 ABANDONED_MS_MAX = 10 * 60 * 1000
-"""How long an abandoned attempt that still runs counts against its concurrency limits."""
+"""How long a handler that still runs after its attempt has ended counts against concurrency limits."""
 ATTEMPTS_SHOWN_MAX = 100
 LOG_LINES_MAX, LOG_CHARS_MAX = 50, 8_000
-"""A failed attempt keeps its last log lines, within both bounds."""
+"""The most log lines, and characters, that a failed attempt keeps. The last lines are kept."""
 LOGS_SHOWN_MAX = 10
-"""A task is reported with the logs of this many attempts, the latest that have any."""
+"""How many attempts' logs are reported with a task: the latest that have any."""
 LIMIT_SIZE_MAX = 1_000_000
 """The largest concurrency, rate count, burst and queue weight."""
 RATE_PERIOD_MS_MAX = 30 * 24 * 3600 * 1000
@@ -48,9 +48,12 @@ UNIT_COST = 1_000
 """The cost of one start. Costs are in thousandths, because the state machine has no floats."""
 COST_MAX = 1_000_000_000
 PAUSE_ALL = "*"
-"""In place of a limit's name: pause all the task's rates, or its task type if it has none."""
+"""The name that pauses all of a task's rate limits, or its task type if it has none."""
 OMITS_QUEUE, OMITS_PRIORITY, OMITS_TIMEOUT, OMITS_MAX_RETRIES, OMITS_OTHERS = 1, 2, 4, 8, 16
-"""The bits of `TaskSpec.omitted`. The last stands for each further option that the task has no value for."""
+"""The bits of `TaskSpec.omitted`, which say which options the sender left out.
+
+The last stands for every further option that the task has no value for.
+"""
 OMITS_ALL = 31
 
 Name: TypeAlias = Annotated[str, Bounds(1, NAME_CHARS_MAX)]
@@ -277,7 +280,7 @@ def limits_problem(limits: Sequence[ConcurrencySpec] | Sequence[RateSpec]) -> st
 
 
 class Limit(IntFlag):
-    """The options that hold a task back or merge it with another, which its sender must set."""
+    """The options that delay a task or merge it with another, and that its sender must set."""
 
     CONCURRENCY = 1
     RATE = 2
@@ -397,11 +400,11 @@ NO_COUNTERS = Counters()
 
 
 PARKED_PREFIX, PARKED_SEPARATOR = "parked:", "; next try: "
-"""The state reason of a parked task is the prefix, its cause, the separator and what it waits for."""
+"""The parts of a parked task's `state_reason`: prefix, cause, separator, and what it waits for."""
 PARKED_UNTIL_RETRY = "only after a retry"
-"""What a task waits for begins with this if `on_exhausted` has parked it."""
+"""How a parked task's reason begins its last part if `on_exhausted` has parked it until a retry."""
 OTHER_TYPES = "*"
-"""In `Register.parking_types` and `SetCapacity.type_limits`, the task types that are not listed."""
+"""The key for all unlisted task types, in `Register.parking_types` and `SetCapacity.type_limits`."""
 
 
 class Attempt(NamedTuple):

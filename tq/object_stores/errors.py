@@ -4,9 +4,12 @@ import re
 
 TEXT_CHARS_MAX = 500
 _DUMP = "\n\nDebug source"
-"""Starts obstore's dump of Rust values, which says why a connection failed, but may hold secrets."""
+"""Matches the start of the Rust debug output in an obstore error.
+
+That part says why a connection failed, but may hold secrets.
+"""
 _SECRET = re.compile(r"(?<=://)[^\s/]+(?=@)|(?<=[?&]sig=)[^\s&]+|(?<=<Token-\d>)[^<]+")
-"""The user and password of an endpoint, an Azure signature, and the session token that S3 quotes."""
+"""Matches an endpoint's user and password, an Azure signature, and the session token that S3 quotes."""
 _CAUSE = re.compile(
     r"^ *(?:error: InvalidCertificate\(\s*(?P<certificate>\w+)|error: InvalidMessage\(\s*(?P<message>\w+)"
     r'|(?:message|error): "(?P<text>[^"\n]{1,100})",$)',
@@ -18,7 +21,7 @@ _MISSING_CREDENTIALS = {
     "/computeMetadata/": "set GOOGLE_APPLICATION_CREDENTIALS",
     "/metadata/identity/": "set AZURE_STORAGE_ACCOUNT_KEY",
 }
-"""The advice on missing credentials, by the path at which each cloud gives out the machine's own."""
+"""The advice for missing credentials, keyed by the URL path of each cloud's credential service."""
 _NEXT_STEPS = {
     "UnknownIssuer": "name a file with the store's CA in SSL_CERT_FILE",
     "NotValidForName": "use a host name that the store's certificate has",
@@ -40,7 +43,7 @@ _UNUSABLE_SETTINGS = {
     "InvalidHeaderValue": "a credential cannot be sent in a header; remove the line break or other control"
     " character from AWS_ACCESS_KEY_ID, AWS_SESSION_TOKEN or AWS_REGION",
 }
-"""The unusable setting behind each Rust error with which obstore panics while it signs a request."""
+"""Maps each error with which obstore panics while signing a request to the setting that causes it."""
 _VARIABLE_PREFIXES = {"Generic MicrosoftAzure": "AZURE", "Generic GCS": "GOOGLE"}
 
 

@@ -95,7 +95,7 @@ class Int:
 
 
 class Flag:
-    """True or false."""
+    """Validates a field that holds true or false."""
 
     plain_test = "type({0}) is bool"
 
@@ -109,7 +109,7 @@ class Flag:
 
 
 class Line:
-    """A string with no control characters or lone surrogates."""
+    """Validates a string that has no control characters or lone surrogates."""
 
     def __init__(self, chars_max: int, *, chars_min: int = 0) -> None:
         self._chars_min, self._chars_max = chars_min, chars_max
@@ -193,7 +193,7 @@ class Text:
 
 
 class Blob:
-    """Arbitrary bytes. The only field that gives PayloadTooLarge."""
+    """Validates a field of arbitrary bytes. It is the only one that gives PayloadTooLarge."""
 
     def __init__(self, bytes_max: int) -> None:
         self._bytes_max = bytes_max
@@ -215,7 +215,7 @@ class Blob:
 
 
 class Id:
-    """Exactly 16 bytes."""
+    """Validates an id, which is exactly 16 bytes."""
 
     plain_test = f"type({{0}}) is bytes and len({{0}}) == {ID_BYTES:d}"
 

@@ -44,7 +44,7 @@ class FrameReader:
         self.bad_prefix = b""
         self._held = bytearray()
         self._wanted_bytes = 0
-        """The size of the partial frame with its length, once that has arrived."""
+        """The full size of the frame that is arriving, including its length field, once that is known."""
 
     @property
     def is_between_frames(self) -> bool:

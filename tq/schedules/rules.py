@@ -65,7 +65,10 @@ def _check_size(task: TaskSpec, owner: str) -> None:
 
 
 def declared_run_id(task_type: str, queue: str, due_ms: int) -> bytes:
-    """The id of a decorated function's run. Workers that submit runs themselves derive the same one."""
+    """Return the id of a run of a schedule that a decorator declares.
+
+    Workers that submit runs themselves derive the same one.
+    """
     return uuid.uuid5(_DECLARED_RUNS, f"{task_type} {queue} {due_ms}").bytes
 
 

@@ -35,7 +35,7 @@ FORMATS = ("text", "json")
 _SHORT_TEXT, _DEV_TEXT = "short text", "dev text"
 """The formats of `--dev`, on a terminal and elsewhere."""
 _OBVIOUS = ("worker_id", "task_type", "task_id", "attempt", "queue", "cause", "delay_ms", "duration_ms")
-"""The fields that a short line leaves out, or shows in its own way."""
+"""The fields that a short log line, as under `--dev`, leaves out or shows in its own way."""
 
 WITHHELD = frozenset(
     {"payload", "payload_json", "result", "token", "api_key", "password", "secret", "authorization"}
@@ -386,10 +386,10 @@ def _take_over_standard_logging(level: int) -> None:
 
 
 LINES_MAX = 10
-"""Lines logged per event and window."""
+"""The most lines that `LogThrottle` logs for one event in one time window."""
 WINDOW_MS = 1_000
 KINDS_MAX = 20
-"""Kinds named in a summary line. The rest are counted as `other`."""
+"""The most kinds that a summary of withheld lines names. The rest are counted as `other`."""
 
 ThrottledLevel = Literal["info", "warning", "error"]
 
@@ -401,7 +401,7 @@ class LogThrottle:
     """
 
     def __init__(self, log: Logger, now_ms: int, lines_max: int = LINES_MAX) -> None:
-        """Start without lines. `now_ms` is monotonic time."""
+        """Create a throttle with nothing counted. `now_ms` is monotonic time."""
         self._log = log
         self._lines_max = lines_max
         self._since_ms = now_ms

@@ -13,7 +13,10 @@ class TaskLogger(Logger):
     __slots__ = ()
 
     observer: ClassVar[Callable[[str, str, str, object], None] | None] = None
-    """Set by a worker that keeps tasks' logs. It gets each line's level, source, text and `exc_info`."""
+    """A callback through which a worker keeps its tasks' logs.
+
+    It gets each line's level, source, text and `exc_info`.
+    """
 
     def bind(self, **fields: object) -> TaskLogger:
         return TaskLogger(self._component, {**self._fields, **fields})

@@ -38,7 +38,7 @@ _PROVIDER_VARIABLE = "OTEL_PYTHON_TRACER_PROVIDER"
 _FAILURES = frozenset({Cause.ERROR, Cause.TIMEOUT, Cause.CRASH, Cause.FATAL})
 
 type OutcomeRecorder = Callable[[int], None]
-"""Takes the Cause that an attempt ended with."""
+"""A function that records in the span the Cause with which an attempt ended."""
 type _Raised = tuple[type[BaseException], Callable[[], str]]
 _RAISED: ContextVar[list[_Raised] | None] = ContextVar("tq_raised", default=None)
 """What an attempt has raised, set inside its span."""
@@ -133,7 +133,7 @@ def _submit_span(tasks: tuple[TaskSpec, ...]) -> Iterator[tuple[TaskSpec, ...]]:
 
 
 def _propagated_entries() -> dict[str, str]:
-    """Return what the global propagator adds to the W3C trace."""
+    """Return the metadata that OpenTelemetry's global propagator adds, apart from the W3C trace."""
     carrier: dict[str, object] = {}
     try:
         from opentelemetry.propagate import inject
@@ -253,7 +253,10 @@ def _run_span(delivery: Delivery, items: Sequence[Delivery]) -> Iterator[Outcome
 
 
 def note_exception(cls: type[BaseException], frames: Callable[[], str]) -> None:
-    """Tell the running attempt's span, if there is one, what has failed it. `frames` quotes no message."""
+    """Record in the running attempt's span, if any, the exception that has failed it.
+
+    `frames` is the traceback, without any message.
+    """
     if (raised := _RAISED.get()) is not None:
         raised.append((cls, frames))
 

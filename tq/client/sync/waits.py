@@ -47,7 +47,7 @@ def pause(seconds: float) -> None:
 
 
 current_scope = os.getpid
-"""Connections belong to a process; a forked child opens its own."""
+"""Return the id of this process. Connections belong to a process, so a forked child opens its own."""
 
 
 def is_scope_closed(pid: int) -> bool:
