@@ -58,7 +58,7 @@ def bearer_of(authorization: str) -> str:
 
 
 class _Verdict[T]:
-    """Receives the result, creating a future only if it does not arrive inline."""
+    """Receives the result of a key or namespace check. It creates a future only if it must wait."""
 
     def __init__(self) -> None:
         self.found: T | TqError | None = None
@@ -83,7 +83,10 @@ _log = get_logger("metrics")
 
 
 class ScrapeGate:
-    """Guards the metrics port as the REST port is guarded: a key with read_tasks sees what it reaches."""
+    """Authenticates scrapes of the metrics port as the REST port does.
+
+    A key with read_tasks sees the metrics of the namespaces that it may use.
+    """
 
     def __init__(self, service: Service, counters: RequestCounters, exporter: Exporter) -> None:
         self._service = service

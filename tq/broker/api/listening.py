@@ -16,14 +16,14 @@ from tq.broker.admission.limits import Limits
 from tq.host import defer_accepts, has_peer_closed
 
 ACCEPTS_MAX = 16
-"""The connections that are accepted per iteration, beside the loop's own."""
+"""How many connections are accepted per iteration of the loop, in addition to the loop's own one."""
 TLS_ACCEPTS_MAX = 2
 """The TLS connections that are accepted per iteration.
 
 A handshake takes milliseconds, and a round trip of Raft takes several iterations.
 """
 ABANDONED_MAX = 64
-"""Per iteration: TLS connections that are closed unread, because their clients have given up waiting."""
+"""The most TLS connections that are closed per iteration because their clients have already left."""
 DEFERRAL_S_MAX = 3
 """How long a TLS connection may stay in the kernel before its first byte."""
 

@@ -26,14 +26,17 @@ _BITS = {
 _DEFAULTED = tuple((OPTIONS[name].position, OPTIONS[name].default, bit) for name, bit in _BITS.items())
 _TASK_TYPE, _MAX_RETRIES, _RETRY = map(TaskSpec._fields.index, ("task_type", "max_retries", "retry"))
 BLANK_FIELDS = (b"", "", b"", *(None if name in _BITS else each.default for name, each in OPTIONS.items()))
-"""The `fields` of a request that sets nothing."""
+"""The `fields` for `completed_spec` of a request that sets no option."""
 
 _log = get_logger("broker")
 _warned: set[str] = set()
 
 
 def completed_spec(fields: list[Any]) -> TaskSpec:
-    """Build a TaskSpec from its fields before `omitted`. Those that have a bit there are None if left out."""
+    """Build a TaskSpec from a request's fields, noting which options the sender left out.
+
+    `fields` are those before `omitted`. The ones that have a bit there are None if left out.
+    """
     omitted = OMITS_OTHERS
     for position, default, bit in _DEFAULTED:
         if fields[position] is None:

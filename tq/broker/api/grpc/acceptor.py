@@ -17,9 +17,15 @@ from tq.broker.shares import Shares
 from tq.errors import BadRequest, BrokerUnavailable, RateLimited
 
 SLOW_MAX = 32
-"""Requests that may take longer than a sweep interval to arrive. This many maximal ones fill the budget."""
+"""The most requests that may take longer than one sweep interval to arrive.
+
+This many of the largest size fill the memory budget.
+"""
 CONGESTED_BYTES_PER_MS = 1_000
-"""grpcio reports no progress within a message, so during congestion a large one gets time at this rate."""
+"""The rate at which a large message is assumed to be read while the server is congested.
+
+grpcio reports no progress within a message.
+"""
 
 
 class Acceptor:
@@ -45,17 +51,23 @@ class Acceptor:
         self.now_s = now_s
         self._handlers: dict[bytes, Handler] = {}
         self._calls: dict[Call, bool] = {}
-        """The calls in arrival order, with whether each is charged to a namespace."""
+        """The calls in arrival order, each with whether it counts towards a namespace's share of the port."""
         self._responses = ResponseLimit(
             calls.limits.out_max_bytes, take=calls.reserve_bytes, give_back=calls.release_bytes
         )
         self.reserve_response = self._responses.add
         self._stalled: dict[Call, tuple[bool, int]] = {}
-        """Calls blocked on their peer at the last sweep -> (whether on a read by the peer, since when)."""
+        """The calls that waited for their peer at the last sweep: whether for it to read, and since when."""
         self._unread: dict[tuple[Call, int], int] = {}
-        """Messages unread at the last sweep, as (call, its writes) -> since when."""
+        """Since when each message has been unread, as of the last sweep.
+
+        Keyed by (call, its count of writes).
+        """
         self._none_idle = False
-        """Cached until the next sweep: no call is waiting for its request."""
+        """Whether no call is waiting for its request, and so none can be evicted.
+
+        Cached until the next sweep.
+        """
         self._stopped: asyncio.Future[None] | None = None
 
     def serve(self, service: str, handlers: Mapping[str, Handler]) -> None:
@@ -186,9 +198,9 @@ class Acceptor:
             call.begin()
 
     def _may_decide_later(self) -> bool:
-        """Whether a call's admission can wait.
+        """Whether a call on a full port may stay until its namespace is known.
 
-        With several namespaces, `charge` decides once the call's is known.
+        With several namespaces, `charge` then decides.
         """
         held_max = max(self._slots.limit, self._slots.total) + self._shared.limits.refusals_max
         return self._has_neighbours() and len(self._calls) < held_max

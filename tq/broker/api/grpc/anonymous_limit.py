@@ -1,4 +1,4 @@
-"""Limit concurrent unauthenticated streams, and end them at shutdown."""
+"""Limits concurrent unauthenticated streams, and ends them at shutdown."""
 
 import asyncio
 from collections.abc import Awaitable, Callable

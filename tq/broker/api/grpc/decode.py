@@ -142,7 +142,7 @@ class FieldErrors:
 
 LIST_LIMIT = 100
 TASKS_PER_TURN = 1_000
-"""Tasks decoded per event loop iteration: about 10 ms."""
+"""How many tasks are decoded before yielding to the event loop: about 10 ms of work."""
 _LEVELS: dict[int, int] = {
     pb.CONSISTENCY_LEADER: LEADER,
     pb.CONSISTENCY_LOCAL: LOCAL,
@@ -261,7 +261,7 @@ def _limits_of[Limit: (ConcurrencySpec, RateSpec)](
     fields: tuple[Literal["concurrency", "rate"], str],
     convert: Callable[[Any, str, FieldErrors], Limit],
 ) -> list[Limit]:
-    """Convert the limits of one kind, which are in the first of `fields` or in the repeated one."""
+    """Convert a task's concurrency or rate limits, from its singular field or from the repeated one."""
     single, repeated = fields
     given = bounded(getattr(task, repeated), place + repeated, LIMITS_MAX)
     if task.HasField(single):

@@ -236,7 +236,7 @@ class GrpcDispatcher:
         )
 
     def charged(self, caller: Caller, error: TqError) -> TqError:
-        """Count a malformed request against the rate limit, and return the error to send."""
+        """Count a malformed request against the caller's rate limit, and return the error to send."""
         if isinstance(error, BadRequest | PayloadTooLarge):
             return self.default_service.charge(caller) or error
         return error
@@ -384,7 +384,10 @@ class CompoundOperation(NamedTuple):
 
 type Decoded[R] = R | Message
 type DecodedOrError[R] = Decoded[R] | TqError
-"""A decoded request or its error. A raised one would keep the task and the call alive until collected."""
+"""A decoded request, or its error as a value.
+
+Raising the error would keep the asyncio task and the call alive until garbage collection.
+"""
 type DecodeResult[R] = Decoded[R] | asyncio.Future[DecodedOrError[R]]
 type Decoder[M, R] = Callable[[M, Mapping[str, str]], DecodeResult[R]]
 type Encoder[R] = Callable[[R, Any], Message]

@@ -20,7 +20,7 @@ CHECKED_BYTES_MIN = 128 * 1024
 NESTED_BYTES_MIN = 16 * 1024
 """The shortest nested message that is checked. A shorter one cannot have too many items."""
 FIELDS_MAX = 100_000
-"""Fields after which no further nested message is scanned, because this runs on the event loop."""
+"""How many fields are scanned before nested messages are skipped, since this runs on the event loop."""
 
 _VARINT, _LENGTH_DELIMITED = 0, 2
 _FIXED_BYTES = {1: 8, 5: 4}

@@ -234,7 +234,7 @@ def _stats(_request: GetStats, reply: Stats) -> pb.Stats:
 
 
 class _Wait:
-    """The peer of a long poll. Any push ends the wait."""
+    """Stands for the caller of a gRPC long poll. Any push from the broker ends the wait."""
 
     def __init__(self) -> None:
         self.over = asyncio.Event()
@@ -313,7 +313,7 @@ class Updates:
 
 
 class _Watched:
-    """The state of one stream. `error` ends it early."""
+    """The state of one StreamTaskUpdates call. `error` ends it early."""
 
     def __init__(self) -> None:
         self.changed = asyncio.Event()

@@ -103,7 +103,7 @@ class PendingAnswer:
 MESSAGE_TASKS = 1_000
 MESSAGE_BYTES = 1024 * 1024
 OVERHEAD_BYTES = 200
-"""A delivery without its payload and metadata, roughly."""
+"""The approximate size of a delivery without its payload and metadata."""
 
 
 class Outbox:

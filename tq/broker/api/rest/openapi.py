@@ -48,7 +48,7 @@ VERB, PERMISSION, NO_PERMISSION, ANY_KEY = "x-tq-verb", "x-tq-permission", "none
 """
 
 RESERVED_PATH_ERROR = no_such_method("GET", "POST")
-"""`batch` and `purge` match `{task_id}` but accept only POST."""
+"""The 405 error of routes with `{task_id}`, which `batch` and `purge` also match but only for POST."""
 
 DESCRIPTION = """\
 Manage the tasks, queues and workers of a tq broker. All errors have the same body, whose `outcome` says

@@ -104,7 +104,7 @@ def _is_loopback(server: tuple[str, int | None] | None) -> bool:
 
 
 def _is_fixed(host: str) -> bool:
-    """Whether the host resolves without DNS."""
+    """Whether the host is an IP address or a name that resolves without DNS."""
     if host == "localhost" or host.endswith(".localhost"):
         return True
     try:

@@ -55,7 +55,10 @@ class RestServer:
         self.has_neighbours = context.service.has_neighbours
         self._slots = Shares(self.limits.connections_max)
         self._charged: dict[asyncio.Transport, str] = {}
-        """The charged connections, by their transport, which stays when one becomes a WebSocket."""
+        """The namespace towards whose share each connection counts.
+
+        Keyed by transport, which stays the same when a connection becomes a WebSocket.
+        """
         self._rejected: dict[HttpConnection, None] = {}
         self.config = Config(
             make_app(context, self.errors),
@@ -173,7 +176,7 @@ class RestServer:
         return None
 
     def make_room_to_refuse(self) -> bool:
-        """Make room to refuse an excess connection.
+        """Make room to keep a connection over the limit long enough to send it an error.
 
         Return False if an excess connection must be dropped unread, although it may be a probe.
         """

@@ -19,7 +19,7 @@ INLINE_BYTES_MAX = 32 * 1024
 """The largest value that is converted on the event loop. A list of this many empty maps takes about 25 ms."""
 CACHE_BYTES_MAX = 16 * 1024 * 1024
 WOKEN_MAX = 100
-"""Readers that resume in one turn of the event loop when a conversion ends."""
+"""The most readers that resume in one turn of the event loop when a conversion ends."""
 _FLAT_TYPES = (b"\xc5", b"\xc6", b"\xda", b"\xdb")
 """The first byte of a long msgpack string or `bin`, which converts quickly."""
 
@@ -43,7 +43,10 @@ def page_json(page: StreamPage, after: int) -> bytes:
 
 
 class Conversions:
-    """The methods raise BrokerUnavailable if the parser process cannot take the work."""
+    """Converts large stream values to JSON once, and shares the result among their readers.
+
+    The methods raise BrokerUnavailable if the parser process cannot take the work.
+    """
 
     def __init__(self, parser: ParserProcess) -> None:
         self._parser = parser

@@ -25,7 +25,7 @@ class Uploader(Protocol):
 
     @property
     def is_held(self) -> bool:
-        """Whether the connection's upload is complete, and waits at the gate."""
+        """Whether the connection's upload is complete, and waits for admission."""
         ...
 
     def update_flow_control(self) -> None: ...
@@ -39,7 +39,7 @@ class UploadTurns:
         self._buffered: dict[Uploader, int] = {}
         self._buffered_bytes = 0
         self._free_bytes = window_bytes
-        """What may be buffered before uploads take turns."""
+        """How many bytes may be buffered before uploads must take turns."""
         self._turns: dict[Uploader, int] = {}
         """The size of each frame that has a turn."""
         self._turn_bytes = 0
@@ -63,7 +63,7 @@ class UploadTurns:
             uploader.update_flow_control()
 
     def on_end(self, uploader: Uploader) -> None:
-        """End an uploader's turn, because its frame has passed the gate or its connection has closed."""
+        """End an uploader's turn, because its frame was admitted or its connection has closed."""
         self._buffered_bytes -= self._buffered.pop(uploader)
         self._free_bytes = min(self._free_bytes, self._buffered_bytes + self._window_bytes)
         self._waiting.pop(uploader, None)

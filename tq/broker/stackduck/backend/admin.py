@@ -332,7 +332,10 @@ class AdminHandlers:
         return [row["id"] for row in rows], cursor
 
     def _need_queue(self) -> None:
-        """Raise if the queue is down: only its row keeps a finished job that is still in it from running."""
+        """Raise if the queue is unreachable, so that no job is deleted.
+
+        A finished job may still be in the queue, and only its row then keeps it from running.
+        """
         store = self._context.queue.store
         if not store.is_up:
             raise store.unavailable_error()

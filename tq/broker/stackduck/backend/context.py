@@ -50,7 +50,7 @@ class JobCounters:
     rounded: int = 0
     swept: int = 0
     requeued: int = 0
-    """Rows that were in no queue and were requeued."""
+    """The number of rows that were found in no queue and were requeued."""
 
     def run(self, job_type: str, ms: int) -> None:
         label = self.labels.of(task_type_of(job_type))
@@ -137,7 +137,7 @@ class BackendContext:
         }
 
     def notify_finished(self, job: StoredJob, result: bytes | None, *, but: Peer | None = None) -> None:
-        """Notify the waiters of a finished job, except the peer `but`."""
+        """Notify those who wait for a finished job, except the peer `but`."""
         if not self.waiters.is_awaited(job.job_id):
             return
         peers, tells = self.waiters.take(job.job_id)

@@ -37,10 +37,10 @@ POLL_S = 0.2
 SHOW_AFTER_S = 0.1
 """Delay before the cache shows a job as running. PostgreSQL shows it immediately."""
 TAKE_MAX = 200
-"""Jobs leased per script call, during which Redis is blocked."""
+"""The most jobs that one Redis script leases. Redis is blocked while it runs."""
 
 INTERRUPTED_MARKS_MAX = 100
-"""Interrupted marks to remember, one per PostgreSQL outage."""
+"""How many interrupted updates of rows to `running` are remembered. There is one per PostgreSQL outage."""
 
 
 class JobDispatcher:
@@ -53,9 +53,15 @@ class JobDispatcher:
         self._limited_until_s = inf
         """When a rate limit that the last round met allows another job, on the event loop's clock."""
         self._interrupted_marks_us: deque[int] = deque(maxlen=INTERRUPTED_MARKS_MAX)
-        """Timestamps of marks whose reply was lost. A row started at one of them belongs to this broker."""
+        """The timestamps of the updates to `running` whose reply was lost.
+
+        A row that started at one of them belongs to this broker.
+        """
         self._locked: list[StoredJob] = []
-        """Fallback jobs with locked rows, held back for this round so that others can be dispatched."""
+        """The jobs from the fallback queue whose rows are locked.
+
+        This round skips them to dispatch others.
+        """
 
     async def run(self) -> None:
         """Dispatch until `stop`."""
@@ -204,7 +210,7 @@ class JobDispatcher:
         return unfit, self._overtaken([job for job in rest if job.job_id not in unfit], known)
 
     def _overtaken(self, jobs: Sequence[StoredJob], rows: dict[bytes, StoredJob]) -> dict[bytes, StoredJob]:
-        """Return the replacements for queue entries whose job was taken from the table."""
+        """Return the current form of the queued jobs that ran from PostgreSQL while Redis was down."""
         context, newer = self._context, {}
         for job in jobs:
             row = rows.get(job.job_id)
@@ -353,7 +359,7 @@ def _free_slots(group: Sequence[Session]) -> int:
 
 
 def _log_mark_error(error: TqError) -> None:
-    """Log a failed mark. An outage has been logged already."""
+    """Log a failure to mark rows as running, unless it is an outage, which has been logged already."""
     if not isinstance(error, StoreUnavailable):
         _log.warning("marks_refused", f"jobs are not marked as running: {error.text}")
 

@@ -43,7 +43,7 @@ WAITING, IDLE, DEAD, COMPLETED, CANCELLED = "waiting", "idle", "dead", "complete
 RUN = ("queued", "running")
 KIND_OF = {"failed": DEAD, "completed": COMPLETED, "cancelled": CANCELLED}
 NAMED_MAX = 100
-"""Ids listed per kind of finding."""
+"""The most job ids that are listed for each kind of finding."""
 
 
 class Deployment:

@@ -34,9 +34,12 @@ Done: TypeAlias = Callable[[bool | TqError], None]
 """Receives True if settled, False if the lease was lost, or an error."""
 
 REMEMBERED_MAX = 20_000
-"""Completed settles remembered for workers that resend after a lost reply."""
+"""How many completed settles are remembered, for workers that resend after a lost reply."""
 LATE_MAX = 200_000
-"""Redis updates buffered during an outage. The reaper recovers any more from PostgreSQL."""
+"""The most Redis updates that are buffered during an outage.
+
+The reaper recovers any more from PostgreSQL.
+"""
 
 
 class Settler:

@@ -21,7 +21,7 @@ from tq.telemetry.logs import get_logger
 _log = get_logger("stackduck")
 
 DOUBTFUL_MAX = 20_000
-"""Jobs with an interrupted insert to recheck after the outage. The orphan scan finds any more."""
+"""The most jobs whose interrupted insert is rechecked after the outage. The orphan scan finds any more."""
 
 
 class _Push(NamedTuple):
@@ -124,13 +124,15 @@ class Submitter:
     # ------------------------------------------------------------ internals
 
     def _count_rounded(self, rounded: int) -> None:
-        """Count rounded tasks, and warn the first time."""
+        """Count the tasks whose priority or jitter StackDuck can only approximate, and warn the first
+        time.
+        """
         if rounded and not self._context.counters.rounded:
             _log.warning("rounded", "StackDuck's stores round priorities to three tiers and ignore jitter")
         self._context.counters.rounded += rounded
 
     def _doubt(self, jobs: Sequence[StoredJob]) -> None:
-        """Remember jobs that may have a row but are not queued."""
+        """Remember jobs whose insert was interrupted, and which may so have a row without being queued."""
         free_slots = max(DOUBTFUL_MAX - len(self._doubtful), 0)
         self._doubtful |= {job.job_id: job for job in jobs[:free_slots]}
 

@@ -24,16 +24,19 @@ _log = get_logger("stackduck")
 
 SLOW_SCAN_MS = 100
 SLOW_SCAN_BACKOFF_FACTOR = 10
-"""For how many times its own duration a slow scan is reused.
+"""For how long the result of a slow scan is reused, as a multiple of the scan's duration.
 
-StackDuck's indexes make a scan read every queued row. A slow scan is reused for this many durations.
+StackDuck's indexes make a scan read every queued row.
 """
 FULL_SCAN_REUSE_MS = 1_000
 """How long a scan that found a backlog is reused, which bounds the delay of a more urgent job."""
 HANDLED_MAX = 200_000
-"""Jobs whose Redis entries are corrected after an outage. The dispatcher's check covers any more."""
+"""The most jobs whose Redis entries are corrected after an outage.
+
+The dispatcher's check covers any more.
+"""
 PRUNED_MAX = 10_000
-"""Jobs in memory that one sweep compares with their rows."""
+"""The most jobs in memory that one sweep compares with their rows."""
 
 
 @dataclass(slots=True)
@@ -50,7 +53,7 @@ class TableFallback:
         self._context = context
         self._scans: dict[tuple[str, ...], _Scan] = {}
         self._handled: dict[bytes, tuple[str, int]] = {}
-        """Job id -> its type, and the highest token that is out of date in Redis."""
+        """The jobs whose Redis entries must be corrected: each one's type, and its highest outdated token."""
         self.may_lack_outcomes = False
         """Whether Redis may hold pending writes. Older rows then do not show which jobs have run."""
 

@@ -16,7 +16,7 @@ from tq.messages import SettleItem
 from tq.model.task import CRASH_LIMIT, Cause
 
 KEEP, FORGET, ONCE_MORE = 0, -1, 1
-"""Changes to a job's lost-worker count."""
+"""How the end of an attempt changes a job's count of lost workers: not at all, to 0, or by one."""
 
 
 class Transition(NamedTuple):
@@ -65,7 +65,7 @@ def apply_outcome(
 
 
 def delay_of(job: StoredJob, item: SettleItem) -> int:
-    """Return the `delay_ms` of `apply_outcome` for a worker's report."""
+    """Return the delay before a job's next attempt, given its worker's report. See `apply_outcome`."""
     return max(item.delay_ms, _delay_ms(job, -1)) if item.awaits_retry else item.delay_ms
 
 

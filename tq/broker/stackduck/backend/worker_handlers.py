@@ -213,7 +213,7 @@ class WorkerHandlers:
         return [each for each in held if not each.settling]
 
     async def _settle_abandoned(self, left: Sequence[LeasedJob], cause: int, error: str) -> None:
-        """Settle these leases, except those that have moved to another broker."""
+        """Settle the leases of a closed session, except those that have moved to another broker."""
         context = self._context
         leases: Sequence[Lease | None] = [None] * len(left)
         moved: set[bytes] = set()

@@ -90,7 +90,10 @@ class ClaimSession:
         return self._registration.worker_id
 
     def free_slots(self) -> int:
-        """How many more jobs fit in the window; negative after it shrinks. Only streams observe it."""
+        """How many more jobs the client may hold unfinished. Negative after that limit shrinks.
+
+        Only streams observe it.
+        """
         return self.window.size() - len(self.tokens) - len(self.preparing) - len(self.buffered)
 
     # ------------------------------------------------------------ called by the backend
@@ -247,14 +250,14 @@ class ClaimSession:
         self._release(waiting)
 
     def on_lease_ended(self, task_id: bytes) -> None:
-        """Free the job's place in the window."""
+        """Note that a job's lease has ended, so that the client may get another job."""
         self.tokens.pop(task_id, None)
         self.window.record_finished()
         if not self.is_claiming:
             self.changed.set()
 
     def abandon(self, suspect_id: bytes) -> None:
-        """Close the session after the client is gone. Only `suspect_id` counts as a lost lease."""
+        """Close the session after the client is gone. Only the job `suspect_id` counts as a lost lease."""
         token = self.tokens.get(suspect_id)
         if token is not None:
             text = "its consumer left without completing or failing it"

@@ -24,7 +24,10 @@ from tq.model.task import DEAD_LETTER, IN_PROGRESS, Cause, TaskView
 Done: TypeAlias = Callable[[bool | Exception], None]
 """Receives the success flag or an error. Called once on the event loop, possibly synchronously."""
 type Fallback = Callable[[Caller], Coroutine[None, None, bool]]
-"""Handles a job that has no lease here. Raises TqError, including TaskNotFound."""
+"""A coroutine that finishes a job for which this broker has no lease.
+
+It raises TqError, including TaskNotFound.
+"""
 
 
 RETRY_INTERVAL_S, RETRY_TIMEOUT_S = 0.2, 8.0

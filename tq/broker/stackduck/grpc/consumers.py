@@ -42,7 +42,7 @@ CLAIM_AGAIN_AT = 50
 """The number of buffered jobs at which to claim again, so that the commit overlaps with sending."""
 CLAIM_WAIT_MS = 30_000
 POLL_S_MIN, POLL_S_MAX = 0.1, 2.0
-"""Backoff for checking whether the jobs of a full window were finished at another server."""
+"""The backoff between checks of whether a consumer at its limit has finished jobs at another server."""
 
 
 class Consumers:
@@ -165,7 +165,9 @@ class Consumer:
         self._unfinished_at_last_check: dict[bytes, int] = {}
 
     def warn_if_stalled(self) -> None:
-        """Log a warning if the window is full and no job has finished since the previous call."""
+        """Warn if the consumer has all the jobs that it may hold, and has finished none since the last
+        call.
+        """
         session = self.session
         if session.free_slots() <= 0 and session.tokens == self._unfinished_at_last_check:
             _log.warning(

@@ -15,7 +15,10 @@ from tq.model.task import DEAD_LETTER, TaskView
 from tq.proto import stackduck_dead_letters_pb2 as pb
 
 LETTERS_BYTES_MAX = 4 * 1024 * 1024 - 16 * 1024
-"""Letters per response. gRPC clients refuse a message over 4 MiB by default; the rest is for framing."""
+"""The largest total size of the dead letters in a response.
+
+gRPC clients refuse a message over 4 MiB by default; the rest is for framing.
+"""
 _REQUESTS = frozenset({ListTasks, GetTask, ForgetMany})
 """The requests that are made for any caller allowed to work on jobs, for this queue's dead letters."""
 
@@ -53,7 +56,7 @@ class DeadLetterAccess:
                 return found, cursor
 
     async def read(self, failure: Failure) -> pb.DeadLetter | None:
-        """Return the letter, or None if it was marked or retried since it was listed."""
+        """Return a dead letter, or None if it was marked as handled or retried since it was listed."""
         view = await self._find(GetTask(failure[0], with_payload=True))
         if view is None or (view.state, view.ended_ms) != (DEAD_LETTER, failure[1]):
             return None

@@ -28,15 +28,18 @@ JOB_TYPES_MAX = 100
 """The most job types per call. Each type costs a query."""
 POLL_LETTERS_DEFAULT = 100
 STREAM_LETTERS_MAX = 10_000
-"""Unmarked letters per stream. Its types have equal shares, of at most PAGE_TASKS_MAX each."""
+"""The most dead letters that one stream has sent and that are not yet marked as handled.
+
+Its job types have equal shares, of at most PAGE_TASKS_MAX each.
+"""
 REDELIVER_S = 30.0
 SCAN_INTERVAL_S = 1.0
 SCAN_BACKOFF_FACTOR = 10
-"""How many times their own duration a stream's scans for new letters start apart."""
+"""The least time between a stream's scans for dead letters, as a multiple of a scan's duration."""
 SCAN_PAUSE_S_MAX = 3.0
 """The longest delay that a stalled scan causes to the next."""
 _CURSOR = re.compile(r"(\d{1,2})\.(\d{1,18})", re.ASCII)
-"""The position in the job types, and the backend's cursor within that type."""
+"""The format of a cursor: the position in the job types, and the backend's cursor within that type."""
 
 
 class DeadLetters:
@@ -89,7 +92,10 @@ class DeadLetters:
                 self._streams.discard(stream)
 
     async def mark(self, context: Context, data: bytes) -> pb.MarkDeadLetterHandledResponse:
-        """Mark a dead letter. Like finishing a job, this is never rate limited."""
+        """Mark a dead letter as handled, which deletes it.
+
+        Like finishing a job, this is never rate limited.
+        """
         caller = await self._calls.permit(context, Claim)
         request = parse(pb.MarkDeadLetterHandledRequest, data)
         job_id = read_id(request.job_id, "job_id")

@@ -8,7 +8,7 @@ from collections import deque
 from collections.abc import Callable
 
 WINDOW_JOBS_MIN = 40
-"""The smallest window. StackDuck also sends a new consumer 40 jobs."""
+"""The fewest unfinished jobs that a consumer may hold. StackDuck also sends a new consumer 40 jobs."""
 WINDOW_JOBS_MAX = 2_000
 RATE_PERIOD_S = 1.0
 

@@ -12,7 +12,7 @@ from tq.model.ids import to_text
 from tq.model.task import ERROR_CHARS_MAX, TaskView
 
 Failure: TypeAlias = tuple[bytes, int]
-"""A job's id and the time in milliseconds at which it was dead-lettered."""
+"""Identifies a dead letter: its job's id, and when it was dead-lettered, in milliseconds."""
 
 
 def dead_job_of(view: TaskView) -> Job:
@@ -43,7 +43,7 @@ def _json_of(payload: bytes) -> str:
 
 
 class Redelivery:
-    """Tracks the unmarked letters that one stream has sent.
+    """Decides when a stream resends the dead letters that its client has not marked as handled.
 
     A letter is due again `after_s` after it was sent, or after a letter sent before it was marked, if that is
     later. gRPC clients read ahead, so a slow consumer would otherwise get copies of letters it has not seen.

@@ -29,7 +29,10 @@ DEFAULT_PRIORITY, DEFAULT_DELAY_S, DEFAULT_MAX_RETRIES = 2, 30, 3
 BAND_S = 400_000_000
 TIME_DIVISOR = 8
 READY_BELOW = 3 * BAND_S
-"""The score below which jobs are those that tq found ready. StackDuck's own scores are current Unix times."""
+"""The score below which a queued job is one that tq found due.
+
+StackDuck's own scores are current Unix times.
+"""
 PRIORITY_OFFSET_S = 1_000
 """What StackDuck adds to the score per priority level, which delays its most urgent jobs."""
 

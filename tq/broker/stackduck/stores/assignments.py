@@ -20,7 +20,7 @@ ASSIGNMENTS = OptionalTable(
 )
 WORKER_CHARS_MAX = 255
 UNWRITTEN_MAX = 100_000
-"""Assignments that wait for PostgreSQL. Further ones are dropped, with a warning."""
+"""The most assignments that wait to be written to PostgreSQL. Further ones are dropped with a warning."""
 WRITTEN_ROWS_MAX = 2_000
 PRUNED_ROWS_MAX = 1_000
 _WRITE = """

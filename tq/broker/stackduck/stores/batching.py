@@ -14,14 +14,16 @@ from tq.broker.stackduck.model.stored import StoredJob
 from tq.errors import BrokerUnavailable, TqError
 
 PAGE = 500
-"""Maximum weight of a batch: large enough to share an fsync, and small enough to keep latency low and to
-pipeline PostgreSQL with Redis.
+"""The largest batch, in units of `weight`.
+
+It is large enough to share an fsync, and small enough to keep latency low and to pipeline PostgreSQL with
+Redis.
 """
 PAGE_BYTES = 8 * 1024 * 1024
 
 
 def weight(size: int) -> int:
-    """Return the weight of one job of `size` bytes."""
+    """Return how much one job of `size` bytes counts towards a batch's limit."""
     return 1 + size * PAGE // PAGE_BYTES
 
 

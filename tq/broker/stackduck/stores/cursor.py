@@ -11,7 +11,10 @@ from tq.broker.stackduck.stores.postgres_connection import FIRST_US
 TICK_US = 10_000
 TICK_ROWS_MAX = 10**6
 TICK_MAX = 10**12 - 1
-"""The year 2286. Later times map to this tick, and times before 1970 to the first."""
+"""The latest creation time that a cursor can hold, in the year 2286.
+
+Later times map to this tick, and times before 1970 to the first.
+"""
 _LAST_US = FIRST_US + 2**64 - 1
 """PostgreSQL's 'infinity'."""
 _IN_TICK = "FROM jobs WHERE created_at BETWEEN $1 AND $2"

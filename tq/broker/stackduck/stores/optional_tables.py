@@ -37,7 +37,10 @@ class OptionalTable(NamedTuple):
 
 
 class OptionalTables:
-    """A missing table or grant is not an outage here. Async methods raise StoreUnavailable."""
+    """Runs statements on the tables that a broker can do without.
+
+    A missing table or grant is not an outage here. Async methods raise StoreUnavailable.
+    """
 
     def __init__(self, url: str, store: StoreStatus, tables: Sequence[OptionalTable]) -> None:
         self._tables = tables

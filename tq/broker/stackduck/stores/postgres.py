@@ -67,17 +67,25 @@ RETURNING jobs.id
 """The SQL that updates rows. A completion applies even if a retry was already counted for the lost lease."""
 _REVIVED_SINCE = """COALESCE(jobs.retry_count, 0) = 0 AND jobs.scheduled_at > u.completed_at
       AND jobs.scheduled_at IS DISTINCT FROM u.scheduled_at"""
-"""Matches a manually retried job. One cancelled before it was due keeps its original schedule."""
+"""The SQL condition that a job was retried manually.
+
+One that was cancelled before it was due keeps its original schedule.
+"""
 _RUNS_AGAIN = "lower(u.status) = 'queued' AND jobs.status = 'running' AND jobs.started_at > u.updated_at"
-"""Matches a job dispatched after this outcome. Retry counts cannot tell: dispatch and release add none."""
+"""The SQL condition that a job was dispatched again after the outcome that is being written.
+
+Retry counts cannot tell, because a dispatch and a release add none.
+"""
 APPLY_PENDING = f"""{_UPDATE.format(runs_again=_RUNS_AGAIN)}
   AND CASE WHEN lower(u.status) IN {ENDED}
       THEN lower(jobs.status) NOT IN ('completed', lower(u.status)) AND ({_REVIVED_SINCE}) IS NOT TRUE
       ELSE lower(jobs.status) NOT IN {ENDED} AND u.retry_count >= COALESCE(jobs.retry_count, 0) END
 RETURNING jobs.id
 """
-"""Applies a pending write. It overrides a different outcome, which was never acknowledged, unless another
-broker has already applied it and the job was retried since.
+"""The SQL that writes an outcome which Redis has kept during a PostgreSQL outage.
+
+It overrides a different outcome, which was never acknowledged, unless another broker has already applied it
+and the job was retried since.
 """
 MARK = f"""
 UPDATE jobs SET status = 'running', started_at = $2
@@ -94,7 +102,10 @@ MARK_UNLOCKED = MARK.replace(
     "ANY($1::uuid[])",
     "ANY(ARRAY(SELECT id FROM jobs WHERE id = ANY($1::uuid[]) FOR NO KEY UPDATE SKIP LOCKED))",
 )
-"""MARK without waiting for locks. Used only on the second try, since most are a broker's own and brief."""
+"""A variant of MARK that skips locked rows.
+
+It is used only on the second try, since most locks are a broker's own and brief.
+"""
 OVER = f"""
 SELECT jobs.id FROM unnest($1::uuid[], $2::int[]) AS run(id, retries) JOIN jobs USING (id)
 WHERE lower(jobs.status) IN {ENDED} OR jobs.retry_count > run.retries
@@ -109,9 +120,9 @@ WHERE NOT EXISTS (SELECT FROM jobs WHERE jobs.id = given.id) ON CONFLICT (job_id
 
 
 OLDEST = (FIRST_US, bytes(16))
-"""Sorts before the (created_at, id) of every row."""
+"""A (created_at, id) position that sorts before every row."""
 UNSIZED_ROWS_MAX = 4
-"""Rows that are fetched together without checking their size."""
+"""The most rows that are fetched together without checking their size."""
 COMPRESSION_RATIO = 8
 """Assumed upper bound on PostgreSQL's compression ratio for payloads."""
 

@@ -57,8 +57,11 @@ WITH due AS (
 )
 SELECT id, token, lost FROM due LEFT JOIN leased ON job_id = id ORDER BY rank, due_at, id
 """
-"""Reads one index range per type and priority, so jobs that are not due cost nothing. `token` is NULL for a
-job that another broker leased first or that exceeds the byte limit."""
+"""The SQL that leases due jobs.
+
+It reads one index range per type and priority, so jobs that are not due cost nothing. `token` is NULL for a
+job that another broker leased first or that exceeds the byte limit.
+"""
 _FINISH = f"""
 WITH given AS (SELECT * FROM unnest($1::uuid[], $2::bigint[], $3::int[]) AS given(id, token, lost)),
 ended AS (

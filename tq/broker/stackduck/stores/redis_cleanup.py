@@ -14,7 +14,10 @@ _JOB_ID = re.compile(rb'"job_id":"([^"]*)"')
 
 
 class RedisCleanup:
-    """Ids are UUID text, as in Redis. Async methods raise StoreUnavailable."""
+    """Removes finished jobs and their dead letters from Redis.
+
+    Ids are UUID text, as in Redis. Async methods raise StoreUnavailable.
+    """
 
     def __init__(self, redis: RedisClient) -> None:
         self._redis = redis

@@ -55,7 +55,7 @@ PUSH, TAKE, FINISH, HOLD, RELEASE, CACHE_RUNNING, RESCORE, DROP, REMOVE_STALE = 
 
 
 TAKE_BYTES = 1024 * 1024
-"""Bytes leased per step, which bounds JSON parsing on the event loop."""
+"""The most bytes of jobs that are leased at once, which bounds JSON parsing on the event loop."""
 
 
 class Lease(NamedTuple):
@@ -94,7 +94,7 @@ class Dequeued(NamedTuple):
 
 
 class Keys(NamedTuple):
-    """Job types whose key has the expected Redis type, and the actual type of the others."""
+    """The job types whose Redis key has the expected type, and the actual Redis type for the others."""
 
     fit: list[str]
     misused: dict[str, str]

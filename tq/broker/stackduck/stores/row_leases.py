@@ -18,9 +18,9 @@ from tq.broker.stackduck.stores.batching import PAGE
 from tq.broker.stackduck.stores.postgres_connection import INDEXES_ONLY, PostgresConnection
 
 FROM_QUEUE, FROM_TABLE = 1, 2
-"""The tags of `started_at`, in microseconds."""
+"""The microseconds of `started_at` that say whether a job was taken from Redis or from the table."""
 CANDIDATES_MAX = 2_000
-"""Ids that one scan returns."""
+"""The most job ids that one scan returns."""
 
 _TAG = "extract(microseconds FROM started_at)::int % 1000"
 WAS_CLAIMED = f"{_TAG} = {FROM_TABLE}"
@@ -117,7 +117,10 @@ class RowLeases:
         return {row["id"] for row in rows}
 
     async def renew(self, runs: Sequence[tuple[bytes, int]]) -> None:
-        """Renew leases, given as (job id, start in ms), and mark rows that their dispatch could not."""
+        """Renew leases, given as (job id, start in ms).
+
+        It also marks as running the rows that could not be marked at dispatch.
+        """
         starts = [started_ms * 1000 + FROM_QUEUE for _, started_ms in runs]
         await self._connection.fetch(_RENEW, [job_id for job_id, _ in runs], starts)
 

@@ -28,7 +28,7 @@ _log = get_logger("grpc")
 EOF = grpc.aio.EOF
 """What `read` returns when the peer has closed its side."""
 WRITES_PER_TURN = 32
-"""A stream yields to the event loop after this many writes, and after every large one."""
+"""How many writes a stream makes before it yields to the event loop. A large write always yields."""
 DEADLINE_S_MAX = 1e9
 """The longest time that counts as a deadline. Anything longer means that the call has none."""
 INTERNAL_ERROR = "internal error in the broker; see its log"

@@ -21,7 +21,7 @@ from tq.telemetry.logs import get_logger
 _log = get_logger("grpc")
 
 HOLD_S = 0.001
-"""The longest pause in polling. A commit usually takes a quarter of it."""
+"""The longest that polling pauses while a reply is expected. A commit usually takes a quarter of it."""
 EVENTS_PER_TURN_MAX = 64
 """Events handled before yielding to the event loop."""
 
@@ -77,7 +77,7 @@ class Runtime:
         self._thread.join()
 
     def _wait(self) -> None:
-        """The polling thread."""
+        """Wait for gRPC events and wake the event loop. Runs in the polling thread."""
         while True:
             event = cygrpc.next_event(self._queue)
             is_shutdown = cygrpc.is_shutdown(event)

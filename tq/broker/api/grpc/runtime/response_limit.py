@@ -20,7 +20,10 @@ class HasPeer(Protocol):
 
 
 class ResponseLimit:
-    """A connection's first response always fits. `take` and `give_back` track the server's total."""
+    """Limits the bytes of large responses that each connection has not read yet.
+
+    A connection's first response always fits. `take` and `give_back` track the server's total.
+    """
 
     def __init__(
         self, bytes_max: int, *, take: Callable[[str, int], None], give_back: Callable[[str, int], None]

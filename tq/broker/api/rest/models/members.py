@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 DEPTH_MAX = 1_000
-"""The parser rejects far less."""
+"""The deepest nesting that is scanned. The JSON parser rejects far shallower input."""
 _NEXT_BRACKET = re.compile(rb'(?:[^"\[\]{}]++|"(?:[^"\\]++|\\.)*+")*+[\[\]{}]', re.DOTALL)
 _KEY_BYTES_MAX = 256
 """How far before a bracket its key is looked for."""

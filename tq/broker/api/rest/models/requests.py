@@ -49,7 +49,7 @@ from tq.model.task import (
 )
 
 BATCH_TASKS_MAX = 1_000
-"""The TCP protocol allows ten times as many."""
+"""The most tasks in one REST batch. The TCP protocol allows ten times as many."""
 METADATA_MAX = 1_000
 
 Strategy: TypeAlias = Literal["exponential", "fixed", "linear", "custom"]

@@ -47,7 +47,7 @@ from tq.model.task import (
 )
 
 NO_ID = b""
-"""The client gave no task id, so the broker generates one."""
+"""The value of a task id that the client left out, so that the broker generates one."""
 
 _PRINTABLE = r"^[^\x00-\x1f\x7f-\x9f]*$"
 _TIMESTAMP_SCHEMA = r"^(19[7-9][0-9]|[2-9][0-9]{3})-[0-9]{2}-[0-9]{2}T"

@@ -86,7 +86,7 @@ async def _health_for(dispatcher: RestDispatcher, request: Request) -> Health:
 
 
 async def _alerts_for(dispatcher: RestDispatcher, request: Request) -> tuple[Alert, ...]:
-    """Return none if the caller may not read them, or if the leader does not answer."""
+    """Return the leader's alerts, or none if the caller may not read them or the leader does not answer."""
     if "authorization" in request.headers or not dispatcher.asks_for_keys:
         with suppress(TqError, TimeoutError):
             async with asyncio.timeout(ALERTS_WAIT_S):

@@ -31,7 +31,7 @@ POLL_MS = 500
 KEEPALIVE_S = 15.0
 """The silence after which a comment is sent, which keeps proxies from closing the connection."""
 PART_EVENTS, PART_BYTES = 250, 64 * 1024
-"""A page is converted in parts of this size, between which the event loop may turn."""
+"""The most events, and bytes, of a stream that are converted before yielding to the event loop."""
 _HEADERS = [
     (b"content-type", f"{EVENT_STREAM}; charset=utf-8".encode()),
     (b"cache-control", b"no-store"),
@@ -84,7 +84,10 @@ def _parse_event_id(text: str, default: int) -> int:
 
 
 class _EventResponse(Response):
-    """Reads the next page only once the client has taken the last, which the output budget counts."""
+    """The server-sent events of one task's stream.
+
+    It reads the next page only once the client has taken the last, which the output budget counts.
+    """
 
     def __init__(
         self,

@@ -29,9 +29,12 @@ AWAITED_MAX = 1_000
 LIMITS_S = 1.0
 """Interval at which the copies of the rate limits are compared."""
 KIND_S = 1.0
-"""How long a broker that started during an outage may run beside one of the other kind."""
+"""How often a broker checks that all brokers agree on whether to use Redis.
+
+It bounds how long one that started during an outage may run next to one of the other kind.
+"""
 ASSIGNMENTS_S = 0.5
-"""How long worker assignments are collected before they share a statement."""
+"""How long the records of which worker ran a job are collected before one statement writes them."""
 
 
 class Monitor:
@@ -144,7 +147,7 @@ class Monitor:
             self._caught_up = outages
 
     async def _restore(self) -> None:
-        """Replay what Redis missed. The order matters."""
+        """Apply to Redis the updates that it missed during an outage. The order matters."""
         context = self._context
         waited = len(context.fallback)
         if context.redis is not None:
@@ -177,7 +180,9 @@ class Monitor:
             self._context.on_fatal(error)
 
     def _expect_pending_writes(self) -> None:
-        """Record that outcomes can go to Redis alone, which they do while only PostgreSQL is down."""
+        """Note that Redis may hold outcomes that PostgreSQL lacks, as it does while only PostgreSQL is
+        down.
+        """
         self._table.may_lack_outcomes |= self._context.queue.store.is_up
 
     async def _flush_pending_writes(self) -> None:

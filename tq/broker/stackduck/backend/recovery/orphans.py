@@ -31,16 +31,22 @@ class Orphans:
         self._submitter = submitter
         self._after = OLDEST
         self.suspects: Collection[bytes] = ()
-        """Orphans found by the previous scan."""
+        """The jobs that the previous scan found in no queue. A second such finding requeues them."""
         self._has_found = False
-        """Whether this pass found any. If so, its remaining scans run without delay."""
+        """Whether this pass has found a job that is in no queue.
+
+        If so, its remaining scans run without delay.
+        """
 
     @property
     def is_urgent(self) -> bool:
         return bool(self.suspects) or self._has_found
 
     async def scan(self, *, but: Sequence[str]) -> int:
-        """Requeue confirmed orphans, except of the types in `but`, and return their number."""
+        """Requeue the jobs that two scans in a row found in no queue, and return their number.
+
+        Jobs of the types in `but` are skipped.
+        """
         context, queue = self._context, self._context.queue
         if isinstance(queue, PostgresQueue):
             return await self._requeue_unleased(queue)

@@ -37,9 +37,9 @@ from tq.telemetry.logs import get_logger
 _log = get_logger("stackduck")
 
 WINDOW_S = 10
-"""Allowance for StackDuck servers whose clocks are behind."""
+"""How far behind the clocks of StackDuck servers may be, when due jobs are looked for by score."""
 SCAN_BACKOFF_FACTOR = 20
-"""How many times their own duration full scans of a queue are apart, at least."""
+"""The least pause between full scans of a queue, as a multiple of a scan's duration."""
 _NONE: Mapping[bytes, Lease] = MappingProxyType({})
 
 
