@@ -1,1 +1,1 @@
-"""The integrations package."""
+"""Adapters for Celery, Django, SQLAlchemy, pydantic-ai and rustq."""

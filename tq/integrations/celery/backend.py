@@ -32,7 +32,7 @@ class Backend(BaseKeyValueStoreBackend, AsyncBackendMixin):  # type: ignore[misc
     supports_result_compression = True
     supports_failure_expires = True
     counts_members_once = True
-    """Says that a chord counts each member once, so `on_chord_part_return` may be repeated."""
+    """Tells callers that a chord counts each member once, so that `on_chord_part_return` may be repeated."""
 
     def __init__(self, app: Any, url: str | None = None, **kwargs: Any) -> None:
         super().__init__(app, url=url, **kwargs)
@@ -136,7 +136,10 @@ class Backend(BaseKeyValueStoreBackend, AsyncBackendMixin):  # type: ignore[misc
         return result
 
     def _put_in_background(self, task_id: str, key: str, value: bytes) -> bool:
-        """Send a success without waiting, if the worker will wait for it instead."""
+        """Start storing a successful result without waiting, and return whether that was possible.
+
+        It is only if the worker will wait for the write before it settles the task.
+        """
         background = BACKGROUND_RESULT.get()
         if background is None or not background.has_returned or background.task_id != task_id:
             return False
@@ -168,7 +171,7 @@ class Backend(BaseKeyValueStoreBackend, AsyncBackendMixin):  # type: ignore[misc
         return super().remove_pending_result(result)
 
     def _collect_into(self, result: Any, bucket: deque[Any]) -> None:
-        """Add a result to a bucket when it is ready.
+        """Add a result to the list (Celery's *bucket*) of its waiting group once it is ready.
 
         Celery keeps one bucket for each task id, and fills it only with results that it has waited for.
         """

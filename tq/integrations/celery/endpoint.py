@@ -10,7 +10,7 @@ from tq.integrations.broker_url import BrokerUrl, parse_broker_url
 from tq.model.parsing import Location, parse_location
 
 ENDPOINTS_MAX = 64
-"""Distinct URLs whose clients are kept."""
+"""The most distinct URLs whose clients are cached."""
 _PRIORITY_ORDERS = ("low-first", "high-first")
 
 
@@ -43,9 +43,11 @@ def endpoint_of(url: str, password: str | None = None) -> Endpoint:
 
 
 def result_endpoint_of(url: str, broker_url: object) -> Endpoint:
-    """Resolve a result backend's URL. On the broker's cluster, only a name selects another namespace.
+    """Resolve a result backend's URL to its endpoint.
 
-    On Redis, results often have the next database number. They need none here, and a key reaches only one.
+    On the broker's cluster, a database number is ignored, and only a name selects another namespace. On
+    Redis, results often have the next database number. They need none here, and a key reaches only one
+    namespace.
     """
     if is_tq_url(broker_url):
         own, broker = _location(url), _location(str(broker_url))

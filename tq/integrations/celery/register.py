@@ -7,7 +7,7 @@ happens whether or not the program uses tq, so this module adds one lazy alias a
 from contextlib import suppress
 
 SERIALIZER = (None, None, "application/x-tq")
-"""The entry point's value. It has neither an encoder nor a decoder."""
+"""The value of the entry point: a serializer that has neither an encoder nor a decoder."""
 
 with suppress(ImportError):
     from kombu.transport import TRANSPORT_ALIASES

@@ -19,7 +19,7 @@ The record has a sealed field `first-user QUEUE`. Old ones add `second-user QUEU
 """
 SETTINGS = (*PREFIX_OPTIONS, "broker_vhost")
 USERS = ("first-user", "second-user")
-"""With a queue, these name the fields that hold all the settings of an application that uses it."""
+"""The prefixes of the fields that record the settings of the applications that use a queue."""
 CALL_SECONDS = 2.0
 CLAIM_SECONDS = 10.0
 """The timeout of a queue's claim. A send waits for it, so it outlasts an election."""
@@ -33,7 +33,10 @@ Settings = tuple[tuple[str, bytes], ...]
 
 
 class SharedQueueCheck:
-    """Compares the settings of one kombu connection with the record."""
+    """Keeps applications with different key prefixes or virtual hosts from sharing a queue.
+
+    It compares the settings of one kombu connection with those recorded for the queue.
+    """
 
     def __init__(self, connection: Any, client: Client) -> None:
         self._client = client

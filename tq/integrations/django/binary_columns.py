@@ -7,7 +7,7 @@ from tq.integrations.outbox.databases import split_for_mysql
 
 
 def split(connection: BaseDatabaseWrapper, value: bytes) -> list[bytes]:
-    """Return the part to write first, and then those to append."""
+    """Split a binary value into parts that each fit a statement: the first to write, the rest to append."""
 
     def ask(query: str) -> int:
         with connection.cursor() as cursor:

@@ -12,7 +12,10 @@ from tq.app.framework.running import AsyncCall, SyncCall, TaskContext, before_wa
 
 
 class _WarmConnections(ExitStack):
-    """Gives back this thread's connections before a warm wait, as the end of the run would."""
+    """Releases this thread's database connections before a task waits on its worker (a warm wait).
+
+    The end of the run would release them too.
+    """
 
     def __init__(self, close: Callable[[], None]) -> None:
         super().__init__()

@@ -32,7 +32,7 @@ def load(import_target: Callable[[], object]) -> object:
 
 
 def _complete(app: App) -> App:
-    """Finish the set-up of an App that was imported without help."""
+    """Do the Django set-up for an App whose import succeeded without `django.setup()`."""
     if "django" not in sys.modules and not os.environ.get(SETTINGS_VARIABLE):
         return app
     try:

@@ -24,7 +24,10 @@ class SharedApp(App):
     """The type of `tq.integrations.django.app`."""
 
     def declared_parameters(self) -> dict[str, Parameters]:
-        """Add the Django tasks of the modules that are loaded, which include every `tasks.py`."""
+        """Return the parameter names of each task, including the Django tasks of all loaded modules.
+
+        Those include every `tasks.py`.
+        """
         if not _tq_backends():
             return super().declared_parameters()
         from tq.integrations.django.runner import loaded_parameters

@@ -18,14 +18,14 @@ WAIT_S = 3600.0
 REMEMBERED_S = 86_400.0
 """How long an unknown task is remembered. One that has not come back by then has gone to another worker."""
 REMEMBERED_MAX = 50_000
-"""The most unknown tasks that are remembered. The wait of a further one begins once there is room."""
+"""The most unknown tasks whose wait is timed. The wait of a further one begins once there is room."""
 UNPARKED_DELAY_MS = 300_000
 """How long an unknown task is snoozed on a cluster that cannot park."""
 PARK_REASON = "a Django worker lacks this task; finish the deploy, or give other Apps their own queues"
 
 
 class UnknownTasks:
-    """Times the wait of each task that this process lacks. Thread-safe.
+    """Times how long each task that this worker has no code for has been waiting. Thread-safe.
 
     A parked task keeps its attempt number, and its age may be a delay that the sender chose, so a delivery
     does not show how long the task has been parked. A worker that restarts begins each wait again.

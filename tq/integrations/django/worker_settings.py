@@ -22,7 +22,10 @@ def default_concurrency(setting: object) -> int | None:
 
 
 def sqlite_problems(databases: Mapping[str, Mapping[str, Any]], tasks_at_once_max: int) -> Iterator[str]:
-    """Describe each entry of DATABASES that will fail beside a worker, and its remedy. Does not connect."""
+    """Describe each entry of DATABASES that will fail when a worker shares it, and its remedy.
+
+    It does not connect.
+    """
     for alias, database in databases.items():
         engine, name = str(database.get("ENGINE")), str(database.get("NAME"))
         if "sqlite" not in engine and "spatialite" not in engine:

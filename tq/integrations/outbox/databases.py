@@ -22,7 +22,7 @@ SCHEMAS_OF_TABLE = (
 """PostgreSQL's query for the schemas that have a table. Add a condition on `pg_class`."""
 
 _STATEMENT_BYTES_MAX = 16 * 1024
-"""The size of an insert without its `spec`."""
+"""The most bytes of an insert statement, apart from the task in its `spec` column."""
 _SMALL_SPEC_BYTES = 256 * 1024
 """The size of a task that fits a packet of 1 MiB, the smallest default of any server."""
 _LOCK_SUFFIX = "-tq-lock"

@@ -23,13 +23,16 @@ from tq.model.parsing import namespace_in
 
 ASK_TIMEOUT_S = 0.9
 ASK_AGAIN_S = 30.0
-"""How long a writer that could not reach the broker waits before it delays another transaction to ask."""
+"""How long a writer waits to ask the broker for its namespace again, after failing to reach it.
+
+Each question delays a transaction.
+"""
 _KEY_PREFIX = "key:"
 _DIGEST_CHARS = 8
 
 
 class Selection(NamedTuple):
-    """How an App selects its namespace. named: the path of its address."""
+    """The settings by which an App selects its namespace. `named` is the path of its address."""
 
     named: str
     api_key: str | None
@@ -46,7 +49,7 @@ class Selection(NamedTuple):
 
     @property
     def label(self) -> str:
-        """The label that needs no broker."""
+        """The namespace label for outbox rows, as far as it is known without asking the broker."""
         if self.namespace or not self.api_key:
             return self.namespace
         return _KEY_PREFIX + hashlib.sha256(self.api_key.encode()).hexdigest()[:_DIGEST_CHARS]
@@ -72,11 +75,14 @@ def owner_of(call: Prepared[Any], sender: App) -> App:
 
 
 _labels: WeakKeyDictionary[Client, tuple[str, float]] = WeakKeyDictionary()
-"""Each label, and when to ask the broker for a better one. An App whose settings change has a new client."""
+"""The cached namespace label of each client, and when to ask the broker for a better one.
+
+An App whose settings change has a new client.
+"""
 
 
 def label_for(app: App, ask: Callable[..., str]) -> str:
-    """Return the label of the App's new rows.
+    """Return the label that records, in an App's new outbox rows, which namespace they are for.
 
     ask: a client's `namespace`. It is called only if a key selects the namespace, and until it has answered.
     """
@@ -95,7 +101,7 @@ def label_for(app: App, ask: Callable[..., str]) -> str:
 
 
 def describe(label: str) -> str:
-    """Say whose rows these are, and which relay would submit them."""
+    """Describe the namespace that a row's label stands for, and which relay would submit the row."""
     if label.startswith(_KEY_PREFIX):
         return (
             f"the namespace of another API key ({label}); run a relay with that key and no namespace in its "

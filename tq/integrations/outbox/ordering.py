@@ -37,7 +37,7 @@ class Status(Enum):
     READY = auto()
     """The row is in this relay's batch, and free to be submitted."""
     BUSY = auto()
-    """Another relay probably has the row, so it is about to go."""
+    """Another relay has probably locked the row, and is about to submit it."""
     STALLED = auto()
     """The row was rejected, its queue is full, or the relay that has it hangs."""
 

@@ -44,7 +44,10 @@ FOREIGN_PAUSE_S = 60.0
 RETRY_FIRST_S, RETRY_MAX_S = 1, 600
 """A rejected row is retried with this exponential backoff: its permission or dependency may appear."""
 HUNG_S = 30.0
-"""How long a due row stays before it counts as stalled. It exceeds the timeouts of a submit."""
+"""How long a due row may stay in the outbox before it counts as stalled.
+
+It exceeds the timeouts of a submit.
+"""
 ERROR_CHARS_MAX = 1_000
 INTERVAL_MIN_S, INTERVAL_MAX_S = 0.01, 3600.0
 
@@ -52,7 +55,7 @@ _REJECTIONS = (BadRequest, PayloadTooLarge, PermissionDenied, Unsupported)
 
 
 class Destination(NamedTuple):
-    """A namespace of a broker or, with `queue`, the tasks that count towards one of its limits."""
+    """Where outbox rows go, for pausing them: a broker's namespace or, with `queue`, one limit in it."""
 
     backend: str
     queue: str | None = None
@@ -60,7 +63,7 @@ class Destination(NamedTuple):
 
 
 class Pauses:
-    """The destinations whose rows are left alone for now. Threads may share it."""
+    """The destinations whose outbox rows are not submitted for now. Threads may share it."""
 
     def __init__(self, monotonic: Callable[[], float], pause_s: float = PAUSE_S) -> None:
         self._monotonic = monotonic
@@ -68,7 +71,7 @@ class Pauses:
         self._until_s: dict[Destination, float] = {}
 
     def add(self, destination: Destination, at_least_s: float) -> float:
-        """Return the length of the pause in seconds."""
+        """Pause a destination, and return the length of the pause in seconds."""
         pause_s = max(self._pause_s, at_least_s)
         self._until_s = {**self._running(), destination: self._monotonic() + pause_s}
         return pause_s
@@ -177,7 +180,10 @@ class BaseRelay(ABC):
         return [list(group) for _, group in groupby(rows, self._backend)]
 
     def _find_waiting(self, rows: list[Row], locks: ExitStack) -> dict[int, Status]:
-        """Return which of these rows with keys, and of the rows before them, cannot be submitted now."""
+        """Return the rows that must wait because an earlier row has the same `ordered` or `debounce` key.
+
+        The result also has the earlier rows that cannot be submitted now.
+        """
         stalled = self._scan.stalled_keys
         entries = {row.id: Entry(row.id, self._keys[row.id], Status.READY) for row in rows}
         if open_rows := [row for row in rows if stalled.isdisjoint(self._keys[row.id])]:
@@ -195,7 +201,10 @@ class BaseRelay(ABC):
         return waiting_rows(entries.values(), stalled)
 
     def _entries_of(self, listed: list[Any]) -> list[Entry]:
-        """Describe those rows outside the batch that are for this relay. Each spec is read only once."""
+        """Return the keys and status of the listed rows outside the batch that are for this relay.
+
+        Each row's task is read only once.
+        """
         is_own = {
             name: self._serves(row) for name, row in {self._backend(row): row for row in listed}.items()
         }
@@ -279,7 +288,7 @@ class BaseRelay(ABC):
         return 0
 
     def _unblocked(self, rows: list[Row]) -> list[Row]:
-        """Leave out the rows that a pause or an earlier submit of this batch holds back."""
+        """Return the rows that can be submitted: not paused, nor behind a row that this batch has left."""
         broker, paused, unblocked = Destination(self._backend(rows[0])), self._pauses.current(), []
         for row in rows:
             keys = self._keys.get(row.id, NO_KEYS)

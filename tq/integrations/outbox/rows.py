@@ -75,7 +75,10 @@ def keys_in(data: bytes | memoryview) -> Keys:
 
 
 def needs_new_id(data: bytes, follows_another: bool) -> bool:
-    """Whether the commit must renumber a row: it has a key, or may depend on another that is renumbered."""
+    """Whether a row must get a new id at commit, so that it is relayed in the order of commits.
+
+    That is so if it has a key, or may depend on another row that gets one.
+    """
     return bool(keys_in(data) or (follows_another and decode(data).dependencies))
 
 

@@ -26,7 +26,10 @@ _ANY: TypeAdapter[Any] = TypeAdapter(Any)
 
 
 class _Pending(NamedTuple):
-    """A wait for tool calls that is about to begin. calls: the digest of their ids."""
+    """An agent's wait for a person's decision on tool calls, just before it begins.
+
+    calls: the digest of their ids.
+    """
 
     wait: str
     turn: int
@@ -55,7 +58,10 @@ async def aresolve(app: tq.App, token: str, answer: object) -> None:
 
 @dataclass
 class PendingCalls(AbstractCapability[Any]):
-    """Comes just before the handlers that take a token, and tells the waiter which calls are open."""
+    """A capability that tells the approval wait which tool calls are undecided.
+
+    It comes just before the handlers that take a token.
+    """
 
     agent: str
     handlers: Sequence[HandleDeferredToolCalls[Any]]

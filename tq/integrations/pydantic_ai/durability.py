@@ -294,7 +294,10 @@ class _Operation:
     has_run: bool = False
 
     async def run(self) -> Any:
-        """Return the step's value: the result, and a tool's added usage or a first request's prompt."""
+        """Call the model or tool, and return the value that its step saves.
+
+        That is the result, and a tool's added usage or a first request's prompt.
+        """
         self.has_run = True
         try:
             return [await self.body(), self.usage.dump() if self.usage else self.prompt_digest]

@@ -30,7 +30,7 @@ RETRY_AFTER_SECONDS_MAX = 3_600
 
 
 class RejectedAnswerError(Exception):
-    """The failure of the step that decides whether to ask the model again."""
+    """The error of the step that decides whether to ask the model again after a rejected answer."""
 
 
 def classify(error: Exception) -> None:
@@ -52,7 +52,7 @@ def _is_misconfigured(error: Exception) -> bool:
 
 
 async def ask_again(run: SavedRun, ctx: RunContext[Any], error: UnexpectedModelBehavior) -> ModelRequest:
-    """Raise the error about a rejected answer. Once that has left the task, return the next request instead.
+    """Raise the error about a model's rejected answer or, in the task's retry, return the next request.
 
     tq saves a step's failure only if the task handles it. So a run that finds the rejection saved, but no
     failure of the step after it, is a retry.
@@ -84,7 +84,10 @@ async def ask_again(run: SavedRun, ctx: RunContext[Any], error: UnexpectedModelB
 
 
 def _feedback(messages: Sequence[ModelMessage], reason: str) -> ModelRequest:
-    """Answer the calls of the last response that have no result. If there are none, reject its text."""
+    """Build the request that tells the model why its last response was rejected.
+
+    It answers the tool calls that have no result. If there are none, it rejects the text.
+    """
     answered: set[str] = set()
     for message in reversed(messages):
         if isinstance(message, ModelResponse):

@@ -17,11 +17,14 @@ from tq.integrations.pydantic_ai import runs
 from tq.messages.workflows import STEP
 
 REPEATED_RUN = "repeated_run"
-"""Names the step that says that a later run has the same `run_id`."""
+"""The name of the step which records that a later agent run has the same `run_id`."""
 
 
 class GivenAnswer:
-    """Compares the requests of one agent run with the saved ones. Create and use it inside that run."""
+    """Detects that a replay would change the answer that an agent run has already given.
+
+    It compares the run's model requests with the saved ones. Create and use it inside that run.
+    """
 
     def __init__(
         self, agent: str, saved: Sequence[str], requests: Sequence[str], *, has_failed: bool
@@ -98,7 +101,10 @@ class GivenAnswer:
             await steps.aperform(STEP, name, steps.checker.check_agent_output, later, text)
 
     def _later_names(self) -> list[str]:
-        """Return the steps after the run's last request, except its own, such as its last turn's tools."""
+        """Return the names of the task's steps that were saved after this agent run's last request.
+
+        The run's own steps, such as its last turn's tools, are left out.
+        """
         later = self._saved[self._last_index + 1 :]
         own, start = f"{self._agent}__", f"{self._agent}__model.request"
         next_run = next((index for index, name in enumerate(later) if name.startswith(start)), len(later))

@@ -23,7 +23,7 @@ from tq.model.limits import STEPS_MAX
 
 
 class ListingToolset(WrapperToolset[Any]):
-    """Notes the tools that exist, since an outer toolset may offer several of them as one."""
+    """Wraps a toolset to record which tools it has, since an outer one may offer several of them as one."""
 
     async def get_tools(self, ctx: RunContext[Any]) -> dict[str, ToolsetTool[Any]]:
         tools = await super().get_tools(ctx)
@@ -34,7 +34,10 @@ class ListingToolset(WrapperToolset[Any]):
 
 @dataclass
 class PlaceholderToolset(WrapperToolset[Any]):
-    """Goes around all others. make_durable: makes the calls of a toolset steps."""
+    """Adds placeholders for removed tools whose calls a replay must reach. It wraps all other toolsets.
+
+    make_durable: makes the calls of a toolset steps.
+    """
 
     make_durable: Callable[[FunctionToolset[Any]], AbstractToolset[Any]]
 

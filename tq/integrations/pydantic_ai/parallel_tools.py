@@ -13,7 +13,7 @@ from contextlib import contextmanager, suppress
 import tq
 
 START_ITERATIONS = 20
-"""Loop iterations that a tool which fails at once gives the others to come to their steps."""
+"""How many event loop iterations a tool that fails at once waits for the others to start their steps."""
 HOLD_SHARE_MAX = 0.5
 """The share of the attempt's remaining time for which a tool's failure waits for the other tools."""
 
@@ -35,7 +35,10 @@ class ParallelTools:
             self._leave(call)
 
     async def let_others_finish(self, failed: object) -> None:
-        """Call in the step of a tool that has raised. Several such tools go on in the order of failure."""
+        """Wait for the response's other tools to finish. Call it in the step of a tool that has raised.
+
+        Several such tools go on in the order of failure.
+        """
         self._leave(failed)
         for _ in range(START_ITERATIONS):
             await asyncio.sleep(0)

@@ -15,7 +15,7 @@ from tq.model.task import NAME_CHARS_MAX
 DIGEST_CHARS = 16
 
 _SUFFIX: ContextVar[str] = ContextVar("tq_agent_step_suffix", default="")
-"""Names the agent runs and tool calls that the code is in."""
+"""The suffix of step names, which identifies the agent runs and tool calls that the code is in."""
 
 
 @dataclass
@@ -38,7 +38,7 @@ def digest(text: str) -> str:
 
 
 def next_id(name: str) -> tuple[str, int]:
-    """Count a use of a name. Return an id that a replay gets again, and the count."""
+    """Number a use of a name, and return an id for it that is the same in every replay, and the number."""
     ctx, uses = tq.current(), _attempt().uses
     name = scoped(name)  # a replay skips the uses inside a saved step
     uses[name] += 1
@@ -85,7 +85,7 @@ def agent_run(agent: str, run_id: str) -> Iterator[None]:
 
 @contextmanager
 def naming(suffix: str) -> Iterator[None]:
-    """Append to the names of the block's steps."""
+    """Append `suffix` to the names of the steps in the block."""
     outer = _SUFFIX.get()
     _SUFFIX.set(outer + suffix)
     try:

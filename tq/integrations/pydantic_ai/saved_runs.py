@@ -54,7 +54,7 @@ class SavedRun:
 
     @property
     def is_in_past_turn(self) -> bool:
-        """Whether an earlier run of the task came to the next request."""
+        """Whether a replay is in a turn that is over: an earlier run of the task reached the next request."""
         return bool(self._unreached("request"))
 
     async def on_repeated_run_id(self) -> None:
@@ -66,14 +66,17 @@ class SavedRun:
                 await tq.current().astep(step, lambda: None)
 
     def resuming(self) -> AbstractContextManager[None]:
-        """Let a run that had failed go on, although the task caught the failure and saved later runs."""
+        """Let an agent run that had failed continue, although the task caught that and saved later runs."""
         ctx = tq.current()
         steps = running_task(ctx).steps
         is_behind = steps is not None and steps.checker.has_unreplayed_steps
         return ctx.optional_steps() if self._has_failed and is_behind else nullcontext()
 
     def has_had_second_run(self) -> bool:
-        """For the first run without a `run_id`: whether an earlier attempt came to a request of the next."""
+        """Whether an earlier attempt reached a model request of the agent's second run without a `run_id`.
+
+        Call it for the first such run.
+        """
         ctx, ending = tq.current(), self._suffix + runs.numbered_suffix(2)
         steps = running_task(ctx).steps
         failed = () if steps is None else steps.replay.history.failed_steps
@@ -81,13 +84,19 @@ class SavedRun:
         return any(name.startswith(f"{self.agent}__") and name.endswith(ending) for name in names)
 
     def on_first_response(self, digest: str, saved_digest: str | None) -> None:
-        """Compare the prompt with that of the saved request. An old one has no digest."""
+        """Check that the run's prompt is that for which the first response was saved.
+
+        Steps from older releases have no digest.
+        """
         self.answer.is_whole_run = self.numbered is not None or saved_digest is not None
         if self.numbered is not None and saved_digest not in (None, digest):
             self.numbered.on_changed_prompt()
 
     def model_step(self, name: str) -> str:
-        """Return the name for the next use of a model. name: pydantic-ai's, with the mode and the model."""
+        """Return the step name for the run's next model request.
+
+        name: pydantic-ai's name for it, with the mode and the model.
+        """
         if not self.is_at_own_level:
             return runs.step_name(name)
         operation = name.removeprefix(f"{self.agent}__model.").partition(".")[0].removesuffix("_stream")
@@ -118,7 +127,9 @@ class SavedRun:
         return None if parts is None else parts[1]
 
     def _has_failed_after(self, requests: Sequence[str]) -> bool:
-        """Whether a retry calls one of its model or tool steps again, after its last saved request."""
+        """Whether one of the run's model or tool steps failed after its last saved request, and is
+        retried.
+        """
         withdrawn = _withdrawn_after(set(requests)) if requests else []
         return bool(
             self._uses_among(withdrawn, "request")
@@ -127,7 +138,9 @@ class SavedRun:
         )
 
     def called_tools(self, turn: int) -> set[str]:
-        """Return the tools that have a step in a turn, and any whose shortened step name may be of it."""
+        """Return the tools that have a saved step in a turn, including any that a shortened name may
+        match.
+        """
         return self._tools_among(self._saved, turn)
 
     def _tools_among(self, steps: Sequence[str], turn: int) -> set[str]:
@@ -143,7 +156,7 @@ class SavedRun:
 
 
 def _withdrawn_after(requests: Set[str]) -> list[str]:
-    """Return the steps at this level that follow all these saved ones, and whose failure a retry withdrew."""
+    """Return the failed steps after these saved requests that a retry of the task runs again."""
     ctx, found = tq.current(), []
     prefix = ctx.step_prefix
     steps = running_task(ctx).steps

@@ -48,7 +48,10 @@ async def emit_text(
 
 
 def warn_of_buffering() -> None:
-    """Call for a streamed request that no handler reads inside its step. Warns once in a run of the task."""
+    """Warn that a streamed response is buffered, because no handler reads it inside its step.
+
+    It warns once in a run of the task.
+    """
     if (task := tq.current()) not in _WARNED:
         _WARNED.add(task)
         task.logger.warning(

@@ -26,11 +26,11 @@ REASON_CHARS_MAX = 4_000
 _CHANGED_TOOL = re.compile(r"Tool \S+ (not found )?in dynamic toolset ")
 
 Outcome = list[Any] | dict[str, str]
-"""The value of the step: a list if the tool ran, or else `{"held": why, "reason": text}`."""
+"""What a tool call's step saves: a list if the tool ran, or else `{"held": why, "reason": text}`."""
 
 
 class ToolCall:
-    """One call, in one run of the task."""
+    """One tool call of an agent, in one run of the task. It saves whether the call ran or was refused."""
 
     def __init__(self, agent: str, tool: str, parallel: ParallelTools) -> None:
         self.step = runs.step_name(f"{agent}__tool:{tool}")
@@ -45,7 +45,7 @@ class ToolCall:
         )
         self._has_begun = False
         self._saved: Outcome | Exception | None = None
-        """An earlier outcome that a check has come upon. `execute` gives it, and calls nothing."""
+        """The call's saved outcome, if a check has found one. `execute` then returns it without a call."""
 
     async def note_unknown(self) -> None:
         """Save that the agent has no such tool, so that the call does not run once it has."""
@@ -77,7 +77,9 @@ class ToolCall:
         return self._has_begun or await self._hold("approval")  # then the step itself has asked
 
     async def execute(self, run: Callable[[], Awaitable[list[Any]]]) -> list[Any]:
-        """Return the value of the tool's step, or raise what held the call back before."""
+        """Run the tool as a step and return its value, or raise the error with which it was refused
+        before.
+        """
         if self._was_unknown:
             raise unknown_tool(self._tool)
         saved, self._saved, self._has_begun = self._saved, None, True
@@ -113,7 +115,7 @@ class ToolCall:
 
 
 CURRENT_CALL: ContextVar[ToolCall | None] = ContextVar("tq_tool_call", default=None)
-"""The innermost call that is being checked or executed."""
+"""The innermost tool call that is being checked or executed."""
 _CALLS: WeakKeyDictionary[object, dict[str, ToolCall]] = WeakKeyDictionary()
 _RESPONSES: WeakKeyDictionary[object, dict[str, ParallelTools]] = WeakKeyDictionary()
 

@@ -41,7 +41,7 @@ CALL_USAGE: ContextVar[CallUsage | None] = ContextVar("tq_tool_usage", default=N
 
 
 class UsageToolset(WrapperToolset[Any]):
-    """Gives each call its `CallUsage`, and adds that to the run's when the call ends."""
+    """Wraps tools to give each call its own `CallUsage`, which is added to the run's when the call ends."""
 
     async def call_tool(
         self, name: str, tool_args: dict[str, Any], ctx: RunContext[Any], tool: ToolsetTool[Any]

@@ -29,7 +29,10 @@ _NEED_A_RECORD = (UUID, Enum, Decimal, PurePath, date, time, timedelta)
 
 
 class AnnotationDecoder:
-    """A `Decode`. Converts for an annotation with a record or bytes; other handlers get the JSON value."""
+    """Converts a job's JSON to its handler's annotated type, if that has a record or bytes.
+
+    Other handlers get the JSON value. It is a `Decode`.
+    """
 
     def __init__(self, function: Callable[[Any], object]) -> None:
         self._function = function

@@ -18,7 +18,7 @@ SECONDS_MAX = 2**64 - 1
 
 
 class Kind(StrEnum):
-    """The serialized variant names."""
+    """The kinds of backoff, by the names that rustq serializes."""
 
     FIXED = "Fixed"
     EXPONENTIAL = "Exponential"

@@ -21,7 +21,10 @@ IDLE_MS = 3_600_000
 """How long a delay queue outlives its TTL. Expiry deletes its messages, so publishers redeclare it sooner."""
 HIGH_FROM, LOW_BELOW = 200, 100
 FIGURES = 3
-"""Delays are rounded up to this many significant digits (at most 1 %), which bounds the number of queues."""
+"""The significant digits to which delays are rounded up (by at most 1 %).
+
+Each distinct delay needs a RabbitMQ queue, so this bounds their number.
+"""
 
 
 class Declaration(NamedTuple):
@@ -93,7 +96,7 @@ def delay_queue(target: str, delay_ms: int) -> Declaration:
 
 
 OVERDUE_MS = 5_000
-"""How long after its due time a delayed job that has not started may be lost."""
+"""How long after its due time a delayed job that has not started is suspected of being lost."""
 DELAY_MS_LONGEST = DELAY_MS_CAP - 2 * IDLE_MS
 """The longest delay.
 

@@ -42,7 +42,10 @@ _send_numbers = count()
 
 
 class AwaitableHandle[R](Handle[R]):
-    """Makes `await` optional in `outbox.send(async_session, ...)`. Awaiting it returns the handle at once."""
+    """A task's handle that can also be awaited, which returns the handle at once.
+
+    It makes `await` optional in `outbox.send(async_session, ...)`.
+    """
 
     __slots__ = ()
 

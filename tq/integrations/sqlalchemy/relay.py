@@ -28,7 +28,10 @@ from tq.model.task import TaskSpec
 DELETE_ROWS_MAX = 400
 """The most rows that one statement deletes. Each binds two values, and SQLite before 3.32 allows 999."""
 EARLIER_ROWS_MAX = 500
-"""The most earlier rows that a commit examines. Beyond that, it leaves its rows with keys to the relay."""
+"""The most earlier outbox rows that a commit examines for shared `ordered` or `debounce` keys.
+
+Beyond that, it leaves its rows with keys to the relay.
+"""
 CONTENTION_WAIT_S, CONTENTION_POLL_S = 1.0, 0.01
 """How long a commit waits for another process to submit an earlier row with one of its keys."""
 _LEFT_TO_RELAY = "committed tasks stay in the outbox until outbox.relay(engine) runs: %s"
@@ -230,7 +233,8 @@ class CommitRelay(Relay):
             sleep_interruptibly(seconds)  # the lock is in another process, so it can only be polled
 
     def _claim(self) -> list[int]:
-        """Wait for a relay that holds one of the rows, so that the task exists when the commit returns.
+        """Lock the commit's rows and return their ids, waiting for any relay that holds one.¶The task then
+        exists when the commit returns.
 
         Others' rows are locked afterwards and without waiting, so that two commits cannot deadlock.
         """

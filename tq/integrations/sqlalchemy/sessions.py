@@ -25,7 +25,10 @@ Insert = Callable[[Connection, Any], StoredRow]
 Submit = Callable[[Connection, list[StoredRow]], None]
 
 _ROWS, _COMMITTED, _ENDED = "_tq_rows", "_tq_committed", "_tq_ended"
-"""Attributes of a session, whose `info` applications may clear. The last two refer weakly to transactions."""
+"""The names of the attributes that tq sets on a session, since applications may clear its `info`.
+
+The last two refer weakly to transactions.
+"""
 _ROLLED_BACK = (
     "outbox.send cannot use a transaction that was rolled back or closed; send after session.rollback() has "
     "returned and commit, or use f.send(...), which needs no transaction"

@@ -34,7 +34,10 @@ _NONCE = "tq_nonce"
 
 
 class Channel(base.StdChannel):  # type: ignore[misc]
-    """A queue is a tq queue, unless it is temporary and bound to a mailbox, fanout or topic exchange."""
+    """A kombu channel on tq.
+
+    Each kombu queue is a tq queue, unless it is temporary and bound to a mailbox, fanout or topic exchange.
+    """
 
     def __init__(self, transport: Transport, channel_id: int) -> None:
         self.connection: Transport | None = transport

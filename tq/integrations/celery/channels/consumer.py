@@ -33,7 +33,7 @@ from tq.model.limits import CAPACITY_MAX
 from tq.worker.session import FLUSH_SECONDS, LeaseKey, Session
 
 UNLIMITED_PREFETCH = 1_000
-"""The messages held for a prefetch count of 0."""
+"""How many messages are prefetched if the prefetch count is 0, which means no limit in AMQP."""
 REQUEUE_DELAY_MS = 1_000
 """Delay for a task that could not be checked because the broker was unavailable."""
 EARLY_MS = 5_000
@@ -46,9 +46,9 @@ class Handler(NamedTuple):
     callback: Callable[[Message], object]
     no_ack: bool
     pool_size: int
-    """The pool size of the Celery worker whose task consumer this is.
+    """The pool size of the Celery worker, if this is that worker's task consumer.
 
-    Otherwise 0: the callback handles the message.
+    It is 0 for any other consumer, whose callback handles the message itself.
     """
 
 
@@ -94,7 +94,7 @@ class QueueConsumer:
                 self._requeue_from_inbox(key)
 
     def wait_for_requeues(self) -> None:
-        """Return once the messages that were held in advance for a cancelled queue are back in it."""
+        """Wait until the prefetched messages of a queue that is no longer consumed are back in it."""
         if self._has_cancelled and not self._is_closed:
             self._has_cancelled = False
             flushed = Inbox()
@@ -200,7 +200,7 @@ class QueueConsumer:
             self._call(handler, message, lease)
 
     def _admit(self, lease: Lease) -> Message | None:
-        """Return the lease's message, or settle the lease."""
+        """Return the kombu message of a leased task, or None after settling a task that must not run."""
         delivery = lease.delivery
         try:
             envelope = envelopes.decode(delivery.payload)

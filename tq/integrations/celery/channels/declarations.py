@@ -13,7 +13,10 @@ DELETED_SECONDS = 30 * 86_400
 
 
 class Declarations:
-    """A queue without a record exists if it shows any use: an old queue may have none."""
+    """Records which queues have been declared, to answer passive declarations.
+
+    A queue without a record exists if it shows any use, since an old queue may have none.
+    """
 
     def __init__(self, client: Client, exchanges: Exchanges) -> None:
         self._client = client
@@ -26,7 +29,7 @@ class Declarations:
         self._record(queue, DELETED, DELETED_SECONDS)
 
     def exists(self, queue: str) -> bool:
-        """Whether a queue exists that has neither a ready message nor a consumer."""
+        """Whether a queue exists, given that it has neither a ready message nor a consumer."""
         try:
             if (record := self._client.kv.get(KEY, field=queue, call_timeout=CALL_SECONDS)) is not None:
                 return record == DECLARED

@@ -31,7 +31,10 @@ CLAIM_SECONDS = 30.0
 HELD_MAX = CAPACITY_MAX
 """The most messages that a poller holds. A session can list no more leases when it reconnects."""
 EMPTY_CLAIMS_MAX = 3
-"""Empty claims after which the queue counts as paused or at a limit. An election can end one early."""
+"""How many empty claims in a row mean that the queue is paused or at a limit.
+
+One is not enough, since an election can end a claim early.
+"""
 
 log = logging.getLogger("tq.celery")
 

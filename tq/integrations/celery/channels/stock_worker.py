@@ -46,13 +46,16 @@ def pool_size_for(callback: Callable[..., object]) -> int:
 
 
 def record_endings(queues: Callable[[], Collection[str]]) -> Any:
-    """Start an `EndingRecorder` on the worker's timer, and return the entry, which can be cancelled."""
+    """Start storing Celery results for the tasks that the broker ends, on the worker's timer.
+
+    Returns the timer's entry, which can be cancelled. See `EndingRecorder`.
+    """
     worker = _worker()
     return worker.timer.call_repeatedly(POLL_SECONDS, EndingRecorder(worker.app, queues).poll)
 
 
 def shut_down() -> None:
-    """Start a warm shutdown."""
+    """Start Celery's warm shutdown, which lets running tasks finish."""
     if (worker := _worker()) is not None:
         log.warning("the broker asked this worker to drain")
         worker.state.should_stop = 0

@@ -16,7 +16,7 @@ from tq.integrations.celery.messages.envelope import Envelope, decode
 from tq.messages import TopicMessage
 
 BUFFERED_MAX = 10_000
-"""Unread messages per queue. Beyond it, the oldest are dropped."""
+"""The most unread messages of a temporary queue. Beyond it, the oldest are dropped."""
 
 log = logging.getLogger("tq.celery")
 

@@ -37,16 +37,16 @@ class Lease:
         self.request: Any = None
         """The Celery request, until it has ended."""
         self.will_report = True
-        """Whatever starts the request will also report its outcome."""
+        """Whether the code that starts the request will also report its outcome."""
         self.is_delivering = False
         self.is_running = False
         self.is_ending = False
-        """Celery is handling the outcome, and may acknowledge before it is recorded."""
+        """Whether Celery is handling the outcome, and so may acknowledge before that is recorded."""
         self.is_cancelled = False
         self.is_stale = False
-        """The broker has given the task to another worker."""
+        """Whether the broker has given the task to another worker."""
         self.was_lost = False
-        """An earlier attempt started the task and must not be repeated."""
+        """Whether an earlier attempt started the task and was lost, so that it must not run again."""
         self.has_start_record = False
         self.outcome: Outcome | None = None
         self.acknowledgement: Outcome | None = None
@@ -79,7 +79,9 @@ class Lease:
         self.is_ending, self.is_running = True, False
 
     def release(self) -> None:
-        """End the request's hold."""
+        """Note that the Celery request has ended, so that the lease can be settled once it is
+        acknowledged.
+        """
         self.request = None
         self.is_running = self.is_ending = False
         self.settle_if_due()

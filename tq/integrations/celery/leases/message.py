@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 
 class Message(kombu.message.Message):  # type: ignore[misc]
-    """The delivery tag is the message's lease, or None if it came from a topic."""
+    """A kombu message from tq. Its delivery tag is its lease, or None if it came from a topic."""
 
     def __init__(self, envelope: Envelope, channel: object, lease: Lease | None = None) -> None:
         super().__init__(

@@ -21,9 +21,9 @@ class Outcome(NamedTuple):
     cause: int
     text: str = ""
     retried_error: str = ""
-    """The exception for which Celery has sent the task again. It counts against the worker."""
+    """The exception for which Celery has retried the task, if any. It counts as a failure of the worker."""
     is_expected: bool = False
-    """The task lists its error in `throws`, or has raised `Reject`."""
+    """Whether the task lists its error in `throws`, or has raised `Reject`."""
 
     @property
     def is_unintended(self) -> bool:
@@ -40,7 +40,10 @@ REQUEUED = Outcome(Cause.RELEASED, "the consumer requeued the message")
 
 
 def failure(error: BaseException, traceback: str = "") -> Outcome:
-    """A dead letter, with the type and message first so that the dashboard groups like failures."""
+    """Return the outcome that dead-letters a task.
+
+    Its text starts with the error's type and message, so that the dashboard groups like failures.
+    """
     text = f"{type(error).__name__}: {_text(error)}\n\n{traceback}"
     return Outcome(Cause.FATAL, truncate_error(text.strip()))
 

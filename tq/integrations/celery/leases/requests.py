@@ -90,7 +90,7 @@ class RequestTracker:
         self.finish(REQUEUED)
 
     def _end_earlier_run(self) -> None:
-        """Deal with an earlier run of this task.
+        """Settle a redelivered task that had already started once, by how that earlier run ended.
 
         A run without an end record was lost, unless it had stored its result.
         """

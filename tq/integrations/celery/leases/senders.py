@@ -1,4 +1,7 @@
-"""Tells the processes of Celery's own pools which lease a task runs under, for the allowance of its sends."""
+"""Tells the processes of Celery's own pools which lease a task runs under.
+
+With it, the task's sends may exceed the limits on waiting tasks a little.
+"""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -23,7 +26,10 @@ def note_lease(request: Any, delivery: Delivery) -> None:
 
 @contextmanager
 def sending_as_current_task() -> Iterator[None]:
-    """Let a send that is refused in this block name the Celery task that is running."""
+    """Let sends in this block that hit a full queue be repeated in the name of the running Celery task.
+
+    A running task's sends may exceed the limits on waiting tasks a little.
+    """
     token = FIND_SENDER.set(_current_sender)
     try:
         yield

@@ -19,7 +19,7 @@ RECENT_SECONDS = 3 * 3600
 """How long workers keep revocations in memory, as Celery does."""
 ARCHIVE_SECONDS = 366 * 86_400
 LOOKUP_AGE_MS = 3_600_000
-"""The age from which a task's revocation is looked up in the archive.
+"""The age of a task from which a worker looks up its revocation in the store, not only in memory.
 
 The gap to RECENT_SECONDS allows for clock skew.
 """

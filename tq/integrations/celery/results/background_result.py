@@ -19,7 +19,10 @@ log = logging.getLogger("tq.celery")
 
 
 class BackgroundResult:
-    """The backend sets `write` if it has sent this task's result without waiting."""
+    """Tracks the write of a task's result that runs in the background.
+
+    The backend sets `write` if it has sent the result without waiting.
+    """
 
     def __init__(self, request: Any) -> None:
         self.task_id: str = request.id

@@ -43,7 +43,7 @@ class Chords:
         self._ttl = (backend.chord_expires or None) if is_set else CHORD_SECONDS
 
     def apply(self, header_result_args: tuple[str, Any]) -> None:
-        """Start a run, before any member is sent."""
+        """Record that a chord is starting, before any member is sent."""
         group_id, results = header_result_args
         key = self._backend.get_key_for_chord(group_id)
         # A generator must not be consumed here, and cannot hold nested groups that matter.

@@ -68,7 +68,9 @@ class Endings:
         return None
 
     def forget(self, celery_id: str, *, has_failed: bool) -> None:
-        """Keep a task that the broker still has, or has purged, from reading as ended again."""
+        """Record that a result was forgotten, so that the broker's task does not make it read as ended
+        again.
+        """
         if self._broker is not None:
             UNFINISHED.discard(self._broker, celery_id)
             if has_failed:

@@ -25,14 +25,17 @@ from tq.integrations.celery.results.endings import ending_of, was_lost
 
 POLL_SECONDS = 5.0
 CALL_SECONDS = 1.0
-"""The deadline of a request, and the time after which a poll leaves the remaining tasks to the next."""
+"""The deadline of a request, and how long one poll works before it leaves the rest to the next."""
 LISTED_MIN, LISTED_MAX = 100, 1_000
 """How many of the most recently sent tasks of a status are examined when their number has changed."""
 AGE_SECONDS_MAX = 86_400
 """How long after its end a task is still recorded. Celery's default lifetime of a result."""
 _STATUSES = ("dead_letter", "cancelled")
 _CANCELLED_BY_BROKER = "cancelled while it "
-"""How the reason begins, unless a worker discarded the task and so has stored its result."""
+"""How the reason of a task that the broker cancelled begins.
+
+Any other was discarded by a worker, which has stored its result.
+"""
 
 log = logging.getLogger("tq.celery")
 

@@ -23,7 +23,10 @@ WATCH_SECONDS = 5.0
 CHECK_SECONDS = 0.9
 """How often a waiting caller looks for tasks that tq has ended. Just under Celery's one-second poll."""
 CHECKED_MAX = 10
-"""Tasks checked each time, in turn. It keeps a large group well below the default request rate limit."""
+"""How many awaited tasks are looked up in the broker per check, in turn.
+
+It keeps a large group well below the default request rate limit.
+"""
 
 
 class ResultConsumer(BaseResultConsumer):  # type: ignore[misc]

@@ -22,16 +22,17 @@ from tq.integrations.celery.tq_worker.node import Node
 TIMER_PRECISION_S = 0.25
 """How late the timer may notice a call that another thread has scheduled."""
 STOP_WAIT_S = 2.0
-"""How long a stopping worker waits for the steps. All of its shutdown hooks together have 5 s."""
+"""How long a stopping worker waits for the bootsteps. All of its shutdown hooks together have 5 s."""
 _LIFECYCLE_METHODS = ("start", "stop", "close", "terminate", "shutdown")
 _ORDERING_STEPS = frozenset({"Timer", "Connection", "Events", "Heart", "Tasks", "Control"})
-"""Celery's steps that others often require only to start after them."""
+"""Celery's own bootsteps that others often require only in order to start after them."""
 
 log = logging.getLogger("tq.celery")
 
 
 class Bootsteps:
-    """One thread starts the steps, runs the timer and stops them, so none of these overlap, as in Celery.
+    """Runs a Celery application's bootsteps and timer.¶One thread starts the steps, runs the timer and stops
+    them, so none of these overlap, as in Celery.
 
     Raises ImproperlyConfigured for an enabled step that needs Celery's worker.
     """
@@ -117,7 +118,7 @@ class Bootsteps:
 
 
 def _missing_need(step: Any) -> str:
-    """Say what an included step needs besides the timer, as far as that shows before it starts."""
+    """Name what a bootstep needs that `tq-worker` lacks, as far as that shows before the step starts."""
     if isinstance(step, ConsumerStep):
         return "it consumes messages on the connection of Celery's consumer"
     if hasattr(step, "register_with_event_loop"):

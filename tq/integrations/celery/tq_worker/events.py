@@ -8,7 +8,7 @@ from collections.abc import Callable
 from typing import Any
 
 EVENTS_MAX = 10_000
-"""Events that wait to be published. Further ones are dropped."""
+"""The most Celery events that wait to be published. Further ones are dropped."""
 FLUSH_SECONDS = 2.0
 """How long a stopping worker waits for its events to be published."""
 WARNING_SECONDS = 60.0

@@ -30,7 +30,7 @@ class HeldRequests:
 
     @contextmanager
     def listed(self) -> Iterator[None]:
-        """Let Celery list the held tasks during the block.
+        """Put the tasks of all the worker's processes into Celery's state for the block.
 
         A task that runs in a thread has its request already. Every other one gets a copy for the block.
         """

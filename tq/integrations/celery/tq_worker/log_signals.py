@@ -65,7 +65,10 @@ def celery_logs_successes() -> bool:
 
 @contextmanager
 def worker_log_handler() -> Iterator[None]:
-    """Put tq's handler on the root logger for a block. While the application loads, it is the last resort."""
+    """Put tq's handler on the root logger for a block.
+
+    While the application loads, that handler is only `logging.lastResort`.
+    """
     root, handler = logging.getLogger(), logging.lastResort or logging.NullHandler()
     root.addHandler(handler)
     try:

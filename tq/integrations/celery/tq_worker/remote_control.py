@@ -25,7 +25,7 @@ from tq.integrations.celery.tq_worker.shared_state import SharedState
 
 HEARTBEAT_SECONDS = 2.0
 POLL_SECONDS = 0.25
-"""How long a stop may go unnoticed."""
+"""How often the thread that answers remote control commands checks whether it must stop."""
 RECONNECT_SECONDS = 2.0
 
 # Celery's commands, by the name of their handler. Any other one needs Celery's pool or consumer.

@@ -51,7 +51,10 @@ _CHANNEL = LeaseChannel()
 
 
 class _Run:
-    """The owner of one lease. The handler returns the outcome, and tq's worker settles it."""
+    """One run of a Celery message, which owns its lease.
+
+    The handler returns the outcome, and tq's worker settles it.
+    """
 
     def __init__(self, context: TaskContext, start_records: StartRecords) -> None:
         self.context = context
@@ -70,7 +73,9 @@ class _Run:
                 self._record_end(outcome)
 
     def result(self) -> AttemptResult:
-        """Return what tq's worker settles, which it must not do before the Celery result is durable."""
+        """Return the attempt's result for tq's worker, which settles it only once Celery's result is
+        durable.
+        """
         outcome = self.outcome or REQUEUED
         if self.background is None or self.background.write is None:
             return _result(outcome)
@@ -261,7 +266,10 @@ def _unwrapped(ending: tuple[int, Any, float]) -> tuple[int, Any, float]:
 
 
 def _may_store_in_background(request: Any) -> bool:
-    """Whether the thread can take another task, and nothing depends on when or whether the write ends."""
+    """Whether a task's result may be stored without waiting.
+
+    That is so if the thread can take another task, and nothing depends on when or whether the write ends.
+    """
     task = request.task
     return not (
         threading.current_thread() is threading.main_thread()  # a child process

@@ -32,11 +32,11 @@ class SharedState:
         self._node = node
         self._is_child = is_child
         self._starts: dict[int, tuple[str, float]] = {}
-        """By pid: the lease and the start time of each child's latest task."""
+        """The lease and the start time of each child's latest task, by the child's pid."""
         self._first_limits = self._limits()
         self._changed_tasks: set[str] = set()
         self._settings = b""
-        """The last `settings` message."""
+        """The last `settings` message that was sent to the children."""
 
     def on_message(self, message: bytes) -> None:
         match json.loads(message):

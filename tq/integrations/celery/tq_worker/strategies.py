@@ -76,7 +76,10 @@ def check_strategies(node: Node, queues: Sequence[str], *, has_children: bool) -
 
 
 class _Consumer:
-    """What Celery's default strategy uses. The broker has waited for the ETA, and the runner limits rates."""
+    """Stands in for Celery's consumer, with the parts that the default strategy uses.
+
+    The broker has waited for the ETA, and the runner limits rates.
+    """
 
     connection_errors = ()
     disable_rate_limits = True

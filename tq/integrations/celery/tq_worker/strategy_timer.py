@@ -14,7 +14,7 @@ _receipt: ContextVar[Receipt] = ContextVar("tq_celery_receipt")
 
 
 class Receipt:
-    """Collects what a strategy does with the message of the current attempt, which has its own context."""
+    """Collects what a Celery strategy does with the current attempt's message: a request, or timer calls."""
 
     def __init__(self) -> None:
         self.request: Any = None

@@ -41,7 +41,10 @@ def enforce_time_limits(request: Any, context: TaskContext) -> AbstractContextMa
 
 
 def wait_for_rate_limit(client: Client, node_name: str, task: Any, context: TaskContext) -> None:
-    """Wait for a time slot. A worker's processes share the limit by sealing one field per slot."""
+    """Wait until a Celery task's `rate_limit` allows a start.
+
+    A worker's processes share the limit by sealing one field of the key-value store per time slot.
+    """
     if not (per_second := rate(task.rate_limit)):
         return
     key, slot = f"celery:rate:{node_name}:{task.name}", int(time.time() * per_second)

@@ -1,4 +1,4 @@
-"""The statements of one step. Django imports this module before it can load models."""
+"""The SQL of `once.step` on Django's ORM. Django imports this module before it can load models."""
 
 import inspect
 from collections.abc import Callable, Iterator

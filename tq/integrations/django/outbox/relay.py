@@ -39,7 +39,10 @@ class Relay(BaseRelay):
         return storage.rows().filter(self._is_due()).order_by("id")
 
     def has_rows_to_wait_for(self) -> bool:
-        """After `run_batch` has returned False: whether other relays hold rows, or rows wait for them."""
+        """Whether rows remain that other relays hold, or that wait for those.
+
+        Call it after `run_batch` has returned False.
+        """
         return self.due_rows()[self._scan.stalled_rows :].exists()
 
     def _is_due(self) -> Q:

@@ -52,7 +52,9 @@ class ConsumerChannel:
         self._open: dict[int, str] = {}
         """The queue of each unacknowledged tag."""
         self._exhausted: set[str] = set()
-        """Queues that were empty with prefetch to spare, and have delivered nothing since."""
+        """The queues that were empty while the channel had prefetch to spare, and have delivered nothing
+        since.
+        """
         self._newest = 0
         self.lost: asyncio.Future[str] = asyncio.get_running_loop().create_future()
         self.queue_of: dict[str, str] = {}
@@ -129,7 +131,10 @@ class ConsumerChannel:
         await close_channel(self.channel)
 
     async def _send(self, *frames: spec.Basic.Ack | spec.Basic.Nack) -> None:
-        """Call without awaiting after removing tags from `_open`, or a cumulative ack could overtake them."""
+        """Write acknowledgement frames.
+
+        Call it without awaiting after removing tags from `_open`, or a cumulative ack could overtake them.
+        """
         if frames and self.is_alive:
             self._writer.put(b"".join(marshal(each, self.channel.number) for each in frames))
             await self._writer.flush()

@@ -17,7 +17,10 @@ from tq.integrations.rustq.rabbitmq.publisher import TRANSIENT, Message, Publish
 from tq.integrations.rustq.storage import JobStorage
 
 RECOVERY_LEASE_MS = 60_000
-"""Duration of the recovery lease. It is renewed before each batch, which can take 30 s."""
+"""The duration of the lease that lets one worker recover a queue's lost messages.
+
+It is renewed before each batch, which can take 30 s.
+"""
 
 
 class Loss(NamedTuple):
@@ -93,7 +96,7 @@ class LossDetector:
             await self._report_deletion([cancelled_queue], self._job_types)
 
     async def has_news(self) -> bool:
-        """Whether `take` has work to do. Raises BrokerUnavailable."""
+        """Whether there may be a loss for `take` to return. Raises BrokerUnavailable."""
         if (job_types := await self._take_lease(None)) is not None:  # A worker died during recovery.
             self._reported = Loss(frozenset(job_types), is_deletion=True).joined(self._reported)
         if self._is_canary_unchecked and await self.has_canary():
@@ -149,7 +152,7 @@ class LossDetector:
         return None
 
     async def _put_canary(self) -> None:
-        """Publish the canary message.
+        """Publish a transient canary message, whose later absence shows that RabbitMQ has restarted.
 
         One attempt only: a retry might come after another restart, and hide it.
         """

@@ -93,7 +93,7 @@ log = get_logger("rustq")
 CONFIRM_SECONDS = 20.0
 """How long RabbitMQ may take to confirm that a message is on disk before it counts as unavailable."""
 IN_FLIGHT_MAX = 500
-"""Unconfirmed messages that were published individually."""
+"""The most unconfirmed messages that were published individually."""
 BATCHES_MAX = 2
 """Batches in flight: one is sent while RabbitMQ writes the other to disk."""
 FRESH_MS = IDLE_MS // 4

@@ -37,14 +37,17 @@ PUBLISH_SECONDS = 30.0
 REQUEUE_BATCH_MAX = 500
 """Jobs read and republished per batch."""
 CONFIRM_MS = 3_000
-"""The time in which a producer can publish a job that it has stored, and a worker record a prefetch."""
+"""How long a job's message must stay missing to count as lost.
+
+In this time a producer can publish a job that it has stored, and a worker record a prefetch.
+"""
 RECHECK_MS = 10_000
 """Interval between reports of the same overdue job."""
 OVERDUE_MAX = 200
 """Overdue jobs taken per check."""
 OVERDUE_SUSPECTS_MAX = 10_000
 ABANDONED_MS = 7 * 24 * 3_600_000
-"""How long a job from Rust must have been due to count as purged, or as lost before."""
+"""How long a job from a Rust producer must have been due to count as purged or lost earlier."""
 LEFT_NAMED_MAX = 10
 HELD_MS = 2_000_000
 """How long a Rust worker may hold a job: just over RabbitMQ's 30-minute acknowledgement timeout."""
@@ -52,8 +55,9 @@ STALLED_MS = 30_000
 """How long a disconnected Rust worker may start no job before it counts as dead."""
 
 COPY = {REDELIVERED: 1}
-"""Marks a possible duplicate. Without it, a message for a Failed job would run, as a requeued dead letter
-does.
+"""The header that marks a republished message as a possible duplicate.
+
+Without it, a message for a Failed job would run, as a requeued dead letter does.
 """
 _LEFT_PENDING = (
     "RabbitMQ has restarted; jobs that Rust added after this worker was disconnected, or that have been due "
@@ -206,7 +210,7 @@ class Recovery:
     # ------------------------------------------------------------ looking for their messages
 
     async def _confirm_missing(self) -> list[str]:
-        """Return the suspects that have no message, and dismiss those that have one."""
+        """Return the jobs suspected of loss that have no message, and stop watching those that have one."""
         unheld = await self._refresh()
         missing: set[str] = set()
         for queue in self._names.by_priority:
@@ -228,7 +232,10 @@ class Recovery:
         return confirmed
 
     async def _refresh(self) -> list[_Suspect]:
-        """Dismiss the suspects that ended or were published again. Return those due and with no tq worker."""
+        """Stop watching the jobs that ended or were published again.
+
+        Returns the remaining ones that are due and that no tq worker holds.
+        """
         current = {job.id: job for ids in _batches(self._suspects) for job, _ in await self._read(ids)}
         has_rust_progress = False
         for job_id, suspect in list(self._suspects.items()):
@@ -256,7 +263,7 @@ class Recovery:
         ]
 
     async def _not_with_rust(self, suspects: Sequence[_Suspect]) -> list[_Suspect]:
-        """Return the suspects that no Rust worker can have prefetched.
+        """Return the jobs suspected of loss that no Rust worker can have prefetched.
 
         A Rust worker prefetches without limit, in order, and goes on with those jobs even after it has lost
         its connection or its queue. AMQP does not report them. So a suspect waits, for at most HELD_MS:
