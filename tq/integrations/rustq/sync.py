@@ -158,7 +158,10 @@ class Worker:
 
     @property
     def _engine(self) -> WorkerEngine:
-        """Recreated after a fork, so that the child does not use its parent's connections."""
+        """The worker's engine.
+
+        It is recreated after a fork, so that a child does not use its parent's connections.
+        """
         if self._parent_engine is not self._queue_engine():
             self._parent_engine = self._queue_engine()
             self._worker_engine = self._parent_engine.worker(self._handlers, self._options)

@@ -210,7 +210,7 @@ class JobDispatcher:
         return unfit, self._overtaken([job for job in rest if job.job_id not in unfit], known)
 
     def _overtaken(self, jobs: Sequence[StoredJob], rows: dict[bytes, StoredJob]) -> dict[bytes, StoredJob]:
-        """Return the current form of the queued jobs that ran from PostgreSQL while Redis was down."""
+        """Return new queue entries for the jobs that were taken from PostgreSQL while Redis was down."""
         context, newer = self._context, {}
         for job in jobs:
             row = rows.get(job.job_id)
