@@ -189,7 +189,7 @@ def delete_ended(state: MachineState, task_id: bytes, record: EndedRecord) -> No
 
 
 def _delete_owner(state: MachineState, owner: Owner) -> None:
-    """Delete a task that owns steps or members.
+    """Delete a task that has steps or members, without dropping any compensation that is still due.
 
     Deleting a task must not drop its compensations, or those below it.
     """

@@ -85,7 +85,10 @@ class _Node:
             heapify(self.heap)
 
     def next_rank(self) -> int | None:
-        """Bring the best eligible child to the front and return its rank, or None if there is none."""
+        """Return the rank of this node's best eligible task, or None if it has none.
+
+        That task's child moves to the front of the heap.
+        """
         if self.closed and self.target in self.closed:
             return None
         heap, entries = self.heap, self.entries
@@ -116,7 +119,7 @@ class _Node:
 
 
 class SomeSources:
-    """A subset of the sources of a `Candidates`, with the same queries."""
+    """A subset of the task sources in a `Candidates`, which answers the same queries."""
 
     def __init__(self, sources: list[Source]) -> None:
         self._sources = sorted(sources, key=lambda each: (each.category, each.next_rank()))

@@ -24,9 +24,7 @@ It doubles after each crash that happened while they ran.
 DOUBLINGS_MAX = 16
 TURN_MS_MIN, TURN_MS_MAX = 1_000, 5_000
 TURN_MS_PER_TASK = 20
-"""The time per task over which those that must run alone spread their requests for a worker, within
-bounds.
-"""
+"""How far apart, on average, the tasks that must run alone ask for a worker. The total is bounded."""
 
 
 def must_run_alone(state: MachineState, task: LiveTask) -> bool:

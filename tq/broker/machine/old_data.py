@@ -12,7 +12,7 @@ META_ROW_VERSION = 2
 DEFERRED_DEPENDENTS_VERSION = 2
 """Before this version, one entry resolved all the dependents of a task, however many."""
 ISOLATED_LAST_ATTEMPT_VERSION = 2
-"""Before this version, a task that one more lost worker would dead-letter was not isolated."""
+"""Before this version, a task that one more lost worker would dead-letter was not started on its own."""
 FLOW_CONTROL_VERSION = 2
 """Before this version, there were no queue weights and no keys, so a restarted node had no users of keys to
 recount.
@@ -21,13 +21,13 @@ recount.
 # ---------------------------------------------------------------- version 3 (tq 0.3.0)
 
 LEASE_LIMIT_ROW_VERSION = 3
-"""Before this version, the META row did not hold the limit that `LimitLeases` sets."""
+"""Before this version, the machine's META row did not store the limit on leases from `LimitLeases`."""
 BOUNDED_LEASING_VERSION = 3
 """Before this version, one entry filled every free slot, beyond `ENTRY_LEASES_MAX`, and left none for
 ticks.
 """
 LAZY_ROTATION_VERSION = 3
-"""Before this version, the queues that share a weighted round robin were listed for each lease, not once per
+"""Before this version, the queues in a weighted round robin were listed for each lease, not once per
 entry.
 """
 SLICED_RESIZE_VERSION = 3
@@ -116,7 +116,7 @@ EMPTY_RESTART_VERSION = 4
 PROBE_STEPS_VERSION = 4
 """Before this version, a breaker recovered only when its probe completed, whatever steps that had saved."""
 OWN_QUEUE_TYPES_VERSION = 4
-"""Before this version, other namespaces could use up all pairs of queue and task type."""
+"""Before this version, other namespaces could use up the cluster's limit on pairs of queue and task type."""
 
 # ---------------------------------------------------------------- version 5 (tq 0.5.0)
 

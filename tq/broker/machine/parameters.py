@@ -37,7 +37,8 @@ def read_periods(read: Callable[[bytes], bytes | None], task_type: str) -> list[
 
 
 def in_force(periods: Sequence[ParameterPeriod], created_ms: int, ended_ms: int) -> tuple[Parameters, ...]:
-    """Return the parameters that a task's sender or worker may have meant. ended_ms: 0 for a live task.
+    """Return the parameter names that a task's type had during the task's life, to label its
+    arguments.¶ended_ms: 0 for a live task.
 
     The last is the newest of those that were in use longest.
     """

@@ -60,7 +60,7 @@ class ParkedTasks(ListedTasks):
         self.resumable[key] = None
 
     def leave_backlog(self, task: LiveTask, codes: tuple[str, ...]) -> None:
-        """Remove a task from its backlog, if it is in one."""
+        """Remove a task from the parked tasks that wait for a worker with other code, if it is among them."""
         key = backlog_key(task, codes)
         if (backlog := self.backlogs.get(key)) is not None:
             backlog.discard((task.seq, task.task_id))

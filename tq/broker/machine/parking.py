@@ -121,7 +121,7 @@ def _wait(state: MachineState, task: LiveTask, extras: TaskExtras, parking: Park
 
 
 def put_back(state: MachineState, task: LiveTask) -> None:
-    """Make a dequeued task wait for a worker of other code to have room."""
+    """Return a parked task that was dequeued to waiting, until a worker with other code has room."""
     assert task.extras is not None and task.extras.parking is not None, "only a parked task is put back"
     _wait(state, task, task.extras, task.extras.parking)
 

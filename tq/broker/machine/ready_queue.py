@@ -23,18 +23,21 @@ if TYPE_CHECKING:
 STALE_MIN = 1_000
 """The fewest stale entries in a ready queue that make rebuilding it worthwhile."""
 ORDER_BITS = 56
-"""The number of bits that a task's turn and its order each take in its rank."""
+"""The number of bits that a task's fairness turn and its FIFO order each take in its rank."""
 _PRIORITY_RANKS = [(PRIORITY_MAX - priority) << 2 * ORDER_BITS for priority in range(PRIORITY_MAX + 1)]
 _TURN_AND_ORDER = (1 << ORDER_BITS) + 1
 
 
 def rank_of(task: LiveTask) -> int:
-    """Pack (priority, turn, order) so that the lowest goes first. A task's own turn is its order."""
+    """Return the number by which pending tasks are sorted, lowest first: priority, fairness turn and order.
+
+    A task's own turn is its order.
+    """
     return _PRIORITY_RANKS[task.policy.priority] + task.order * _TURN_AND_ORDER
 
 
 class Consumers(Protocol):
-    """A `ConsumerGroup`, as seen from the queues that it serves."""
+    """The part of a `ConsumerGroup` of worker sessions that its ready queues use."""
 
     candidates: Candidates
     slots: int

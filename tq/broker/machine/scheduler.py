@@ -77,7 +77,7 @@ def has_unfilled_slots(state: MachineState) -> bool:
 
 
 def _deliver_again(state: MachineState, leased: dict[bytes, list[LiveTask]]) -> None:
-    """Redeliver leases that never reached their worker and that the session still holds."""
+    """Deliver again the leases that never reached their worker, and that its session still holds."""
     for session_id, task_ids in state.undelivered.items():
         session = state.sessions.get(session_id)
         tasks = [
@@ -263,7 +263,7 @@ def _serve_keyed(
 
 
 def _await_slot(state: MachineState, group: ConsumerGroup) -> None:
-    """Make the scheduler revisit a group in the next entry, once it may have a usable slot.
+    """Make the scheduler revisit a group of sessions in the next entry, when it may have a usable slot.
 
     Keep the group awake. Any free slot that it has was refused, so a tick would change nothing.
     """
@@ -275,7 +275,11 @@ def _await_slot(state: MachineState, group: ConsumerGroup) -> None:
 def _substitute(
     state: MachineState, task: LiveTask, session: Session, placement: Placement | None
 ) -> tuple[LiveTask, Session]:
-    """Let a task that has reserved a rate go first, and give a retry to a worker with a better record."""
+    """Return the task and the session to lease in place of the chosen ones, which is usually the same.
+
+    A costly task for which a rate has been saving up goes first. A retry goes to a worker with fewer recent
+    failures.
+    """
     found = find_reserver(state, task, task.extras) if state.flow.reservations and task.extras else None
     if found is not None and (placement is None or not placement.is_held(found[1], found[0])):
         task, session = found
@@ -314,7 +318,10 @@ def _choose_host(
 
 
 def _divert(state: MachineState, task: LiveTask, leased: dict[bytes, list[LiveTask]]) -> None:
-    """Lease a parked task to a worker of other code, or put it back. Only a keyed one is still queued."""
+    """Lease a parked task to a worker with other code, or make it wait again if none has room.
+
+    Only a task with flow control is still in its queue at this point.
+    """
     session = parking.choose_session(state, task)
     if session is None:
         if task.seq in task.policy.queue_type.keyed:

@@ -223,7 +223,7 @@ class ScheduleTable:
 
 
 def _backlog(state: MachineState, schedule: Schedule) -> int:
-    """Return the schedule's count of unstarted runs, which is 0 unless its latest run is one."""
+    """Return how many of a schedule's runs have not started. It is 0 once the latest run has."""
     task = state.live_tasks.get(schedule.runs[0][1]) if schedule.runs else None
     if schedule.spec.workflow and task is not None and is_run(state, task):
         return 0 if has_started(state, task) else schedule.backlog

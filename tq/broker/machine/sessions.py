@@ -80,7 +80,9 @@ class ConsumerGroup:
         return queue_type.queue in self.queues and (queue_type.task_type in task_types or not task_types)
 
     def link(self, limit: int | None = None) -> None:
-        """Link up to `limit` more queue types, or all."""
+        """Connect the group to up to `limit` more of the queue and task type pairs that it serves, or to
+        all.
+        """
         if self.linking is not None and len(list(islice(self.linking, limit))) != limit:
             self.linking = None
 
@@ -106,7 +108,10 @@ class ConsumerGroup:
         self.choosers -= session.chooses_queue
 
     def next_of(self, positions: int, after: int) -> Session:
-        """Return the session at the next of these positions, wrapping around. The mask must not be 0."""
+        """Return the next session after `after` among the bit mask `positions`, wrapping around.
+
+        The mask must not be 0.
+        """
         above = positions >> (after + 1)
         if above:
             return self.members[after + (above & -above).bit_length()]

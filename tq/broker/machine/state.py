@@ -143,7 +143,7 @@ class DeferredDependents:
         return self.sequence, self.dependency, self.dependency_seq, self.end, self.first_order
 
     def covers(self, task: LiveTask) -> bool:
-        """Whether a task still awaits this update.
+        """Whether a blocked task has yet to be updated for this finished dependency.
 
         A task with an earlier order is resolved. One that was retried since has a later order.
         """

@@ -20,7 +20,7 @@ Timer: TypeAlias = "tuple[int, int, int, LiveTask | str]"
 
 SLOT_MS = 1_000
 SECONDS_SPARE = 1_000
-"""Slack for emptied slots in the heap of seconds before it is rebuilt."""
+"""How many emptied seconds the heap of lease deadlines may hold before it is rebuilt."""
 
 
 class Timers:
@@ -80,13 +80,17 @@ class LeaseDeadlines:
             del self._slots[second]
 
     def next_ms(self) -> int | None:
-        """Return the end of the earliest non-empty slot, when all its deadlines have passed."""
+        """Return the end of the earliest second that has lease deadlines, when all of those have passed."""
         while self._seconds and self._seconds[0] not in self._slots:
             heappop(self._seconds)
         return (self._seconds[0] + 1) * SLOT_MS if self._seconds else None
 
     def due(self, now_ms: int, limit: int) -> list[LiveTask]:
-        """Return up to `limit` tasks from elapsed slots, ordered by slot and seq, without removing them."""
+        """Return up to `limit` tasks whose lease deadline is in a second that has passed, without removing
+        them.
+
+        They are ordered by that second, and then by seq.
+        """
         found: list[LiveTask] = []
         for second in sorted(second for second in self._slots if (second + 1) * SLOT_MS <= now_ms):
             found.extend(sorted(self._slots[second].values(), key=_seq))

@@ -43,7 +43,7 @@ from tq.model.task import (
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _LAST_MS = 253_402_300_799_000
-"""The end of the year 9999. A very large cost can put a rate beyond it."""
+"""The latest time that a reason shows, the end of the year 9999. A huge cost can put a rate beyond it."""
 DEPENDENCIES_SHOWN_MAX = 3
 """Dependencies named in a reason; the rest are counted."""
 SIGNALS_SHOWN_MAX = 5

@@ -22,7 +22,10 @@ OUTAGE_MS_MAX = 86_400_000
 A task's bug looks like an outage, and must end too.
 """
 PROBES_IN_TURN, COOLDOWNS_SKIPPED_MAX = 3, 10
-"""The failed probes after which a task starts to skip cooldowns, and the most that it skips."""
+"""How many failed breaker probes make a task sit out cooldowns, and the most that it sits out.
+
+Other tasks can then be the probe.
+"""
 
 
 def pause(state: MachineState, task: LiveTask, name: str, delay_ms: int) -> None:
@@ -99,7 +102,7 @@ def count_success(state: MachineState, task: LiveTask, lease: Lease) -> None:
 
 
 def count_step(state: MachineState, task: LiveTask, token: int, *, is_failure: bool) -> None:
-    """Count a step's new outcome for the task's breaker, which a probe's results can close provisionally.
+    """Count a step's new outcome for the task's breaker, so that a probe's steps can reset it on trial.
 
     A step may not use the service at all. So each time that such a trial fails, the next needs more results.
     """

@@ -193,7 +193,9 @@ class FlowControl:
                 self._end_debounce(task)
 
     def _count_turn(self, key: Key) -> None:
-        """Send a fairness key to the back once it has had as many starts as its weight."""
+        """Count a start for a fairness key, and send the key to the back once it has had its weight in
+        starts.
+        """
         self.changed[key.id] = None
         if self.weights and key.served + 1 < self.weights.get((QUEUE, *key.id[1:]), 1):
             key.served += 1
@@ -354,9 +356,7 @@ class FlowControl:
             self._resize(key)
 
     def _share_burst(self, task_type: str) -> None:
-        """Give the limit on a whole task type the burst of the type's own rate, so that the burst is not
-        lost.
-        """
+        """Copy the burst of a task type's own rate to an override of the whole type, which would lose it."""
         cap, own = self.caps.get((TYPE, task_type)), self.keys.get((RATE, task_type, ""))
         if cap is not None and own is not None and self._state.version >= MERGED_OVERRIDE_VERSION:
             cap.declared = own.declared

@@ -35,14 +35,14 @@ ENDED_OWNER = b"ended:"
 It keeps a new task with the same id from taking over the key.
 """
 CATCH_UP_US = 10_000
-"""How late a start may be and still be backdated, so that a fast rate is not lowered.
+"""How late a start may be and still be counted as on time, so that delays do not lower a fast rate.
 
 Ticks are a few milliseconds apart.
 """
 FAST_INTERVAL_US = 100_000
 """The interval between starts below which a rate counts as fast, and makes up for late starts."""
 DEBT_US_MAX = 2**62
-"""The latest time to which costs can push a rate's next start, so that times fit in 64 bits."""
+"""The latest time to which task costs can push a rate's next start, so that times fit in 64 bits."""
 
 
 class Size(NamedTuple):

@@ -27,7 +27,7 @@ class Selector:
         self._mode = mode
         self._group = group
         self.full = 0
-        """A bit mask, by position in the group, of the sessions for which `choose` has found no task."""
+        """A bit mask of the group's sessions, by position, for which `choose` has found no task."""
         self._rotations: dict[Session, _Rotation] = {}
         self._queues: list[str] = []
         self._has_fair = False

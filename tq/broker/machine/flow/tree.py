@@ -22,7 +22,10 @@ _ORDER_MASK = (1 << ORDER_BITS) - 1
 
 
 def not_before(rank: int, turn: int) -> int:
-    """Return a task's rank delayed to at least `turn`, within its priority. Ranks keep their order."""
+    """Return a task's rank with its fairness turn raised to at least `turn`.
+
+    Its priority stays, and ranks keep their order.
+    """
     delay = turn - (rank >> ORDER_BITS & _ORDER_MASK)
     return rank + (delay << ORDER_BITS) if delay > 0 else rank
 
@@ -112,7 +115,10 @@ class Leaf:
 
 
 def attach(root: Root, keys: Iterable[Key], task: LiveTask) -> Leaf:
-    """Add a task to the tree below a node for each of its keys. It is not eligible until `set_visible`."""
+    """Add a pending task to the keyed queue, below one tree node for each of its flow-control keys.
+
+    It is not eligible until `set_visible`.
+    """
     node: Node = root
     for key in keys:
         child = key.nodes.get(node)
@@ -130,7 +136,10 @@ def set_visible(leaf: Leaf, is_visible: bool) -> None:
 
 
 def detach(leaf: Leaf) -> Root | None:
-    """Remove a leaf and the branches that it leaves empty. Returns the root if that is empty too."""
+    """Remove a task's leaf from the keyed queue, with the branches that become empty.
+
+    Returns the root if that is empty too.
+    """
     node = leaf.parent
     node.set_rank(leaf, None)
     node.children -= 1

@@ -44,7 +44,7 @@ from tq.model.ids import to_text
 from tq.model.task import Cause
 
 LAST_ATTEMPT_SUSPECTS_MAX = 32
-"""The most tasks that a lost session can have had for their last attempts to be isolated.
+"""The most tasks of a lost worker for which a last attempt is started apart from other tasks.
 
 More would stall their queue.
 
@@ -97,7 +97,7 @@ def _note_draining(state: MachineState, session: Session, is_draining: bool) -> 
 
 
 def _requeue_closed(state: MachineState, task_ids: list[bytes]) -> list[bytes]:
-    """Requeue the undelivered leases whose key has been paused or tripped since.
+    """Requeue the undelivered leases whose flow-control key has been paused or has tripped since.
 
     Return the other tasks' ids.
     """

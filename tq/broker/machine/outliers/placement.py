@@ -18,7 +18,10 @@ from tq.broker.machine.state import MachineState
 from tq.model.task import PENDING
 
 PASSED_MAX = 64
-"""The most last attempts that a group skips over, to find a task that can test a failing worker."""
+"""The most tasks on their last attempt that the scheduler skips to find one for a failing worker.
+
+The task that it finds tests whether that worker has recovered.
+"""
 USUAL_FAILURES_MAX = 2
 """The most failures in a row that count as normal when workers are ranked for a retry."""
 

@@ -27,7 +27,10 @@ RESTART_MS = 360_000
 It is longer than the five minutes for which Kubernetes delays a container that keeps exiting.
 """
 OUTLASTED_MS = 1_000
-"""How much longer than twice its worker's last failed attempt one must run to count as going well."""
+"""How long an attempt must run to show that its failing worker has recovered.
+
+It is added to twice the duration of the worker's last failed attempt.
+"""
 
 NEVER, UNDECLARED, BY_BROKER, BY_SENDER = range(4)
 """Who retries a failure: nobody; the broker, had the task any retries; the broker; or a framework."""
@@ -48,14 +51,14 @@ class Record(NamedTuple):
     """How long the last failed attempt ran."""
     error: str = ""
     votes: int = 0
-    """The lead of `error` in a Boyer-Moore vote for the worker's commonest error."""
+    """The vote count with which `error` is tracked as the worker's commonest error (Boyer-Moore)."""
     probe_ms: int = 0
     """When the next probe is due, or 0 if the worker is not held."""
     probe_interval_ms: int = 0
     probe_id: bytes = b""
     """The id of the task that the held worker last got as a probe."""
     alone_until_ms: int = 0
-    """When the worker stops being held unless another worker has come, or 0 while there is one."""
+    """When a worker's hold ends because no other serves its task type, or 0 while another does."""
 
     @property
     def is_held(self) -> bool:
@@ -102,17 +105,17 @@ def after_success(record: Record, now_ms: int) -> Record:
 
 
 def left_by(record: Record, now_ms: int) -> Record:
-    """Return what is kept of a failing worker that has gone."""
+    """Return the record to keep after a failing worker has gone, so that its restart can be recognized."""
     return Record(retrier=record.retrier, failed_ms=now_ms)
 
 
 def of_successor(left: Record, now_ms: int) -> Record:
-    """Return the first record of a worker that starts after a failing one has gone."""
+    """Return the first record of a worker that may be the restart of a failing one, given what that left."""
     return left._replace(failures=1) if now_ms - left.failed_ms <= RESTART_MS else CLEAN
 
 
 def outlasting_start_ms(record: Record, now_ms: int) -> int:
-    """Return the latest start of an attempt that has outlasted the worker's failures, or -1 for none.
+    """Return by when a running attempt must have started to show that its worker has recovered, or -1.
 
     A worker that has such an attempt counts as having no failures. Otherwise one that has recovered from an
     outage would be no peer until its first long task had ended.
@@ -152,7 +155,7 @@ def judge(record: Record, threshold: int | None, undecided: int, now_ms: int) ->
 
 
 def judge_alone(record: Record, now_ms: int) -> Record:
-    """Decide on a worker when no other serves its task type. A held one is probed at once."""
+    """Update a worker's hold when no other worker serves its task type. A held one is probed at once."""
     if not record.is_held or 0 < record.alone_until_ms <= now_ms:
         return judge(record, None, 0, now_ms)
     if record.alone_until_ms:

@@ -53,13 +53,16 @@ class OutlierTable:
             self.unjudged.setdefault(number, {})
 
     def review_alone(self, now_ms: int) -> None:
-        """End the holds of workers that no other has joined in time. Call in each entry."""
+        """End the hold of each worker that has been the only one for its task type for too long.
+
+        Call in each entry.
+        """
         for _, number, session_id in self.probes:
             if 0 < self.get(number, session_id).alone_until_ms <= now_ms:
                 self.unjudged.setdefault(number, {})
 
     def next_probe_ms(self, now_ms: int) -> int | None:
-        """Return the time of the first probe that is not due yet, or of a hold's earlier end."""
+        """Return when a held worker's next probe is due, or when a hold ends if that is earlier."""
         times_ms = [probe_ms for probe_ms, _, _ in self.probes.page((now_ms + 1, 0, b""), 1)]
         times_ms += [self.get(number, session_id).alone_until_ms for _, number, session_id in self.probes]
         return min(filter(None, times_ms), default=None)

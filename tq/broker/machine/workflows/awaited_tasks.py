@@ -98,7 +98,10 @@ def _may_share(state: MachineState, task_id: bytes, record: EndedRecord, chain: 
 
 
 def _keep_workflow(state: MachineState, seq: int, holder: LiveTask, result: bytes) -> None:
-    """Keep the outermost chain or group around this one, since its members are deleted with it."""
+    """Keep retention from deleting the outermost chain or group around a result that is referred to.
+
+    Its members would be deleted with it.
+    """
     table = state.workflows
     root = table.composite(table.composite(seq).root_seq)
     above = membership(holder)[1].parent_seq

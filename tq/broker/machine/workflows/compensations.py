@@ -122,7 +122,7 @@ def compensate(state: MachineState, owner: Durable) -> int:
 
 
 def _is_undone(state: MachineState, owner: Durable, compensation: StepRecord) -> bool:
-    """Whether `stopped_calls` has sent a compensation already."""
+    """Whether a compensation was already sent, because the code cancelled its call; see `stopped_calls`."""
     return compensation.call is not None and bool(state.workflows.step(owner.seq, compensation.call).undo_id)
 
 

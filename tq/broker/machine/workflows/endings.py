@@ -145,7 +145,9 @@ def _root_cause(task_id: bytes, record: EndedRecord) -> bytes:
 
 
 def _error_in(reason: str) -> str:
-    """Strip what `handlers.settle` puts before an attempt's error."""
+    """Return an attempt's error from a task's state reason, without the prefix that `handlers.settle`
+    adds.
+    """
     return reason.removeprefix("fatal: ").split("; the last time: ", 1)[-1]
 
 

@@ -18,7 +18,10 @@ SEARCHED_MAX = 25
 
 
 def spare(state: MachineState, owner: Owner, child: Child) -> tuple[bool, int]:
-    """Decide whether an ended task lets a running child finish. Return that and the work done."""
+    """Decide whether an ended task lets a running child finish, so that it can be compensated.
+
+    Returns that, and the work done.
+    """
     if not isinstance(owner, Durable) or child.task_id not in state.live_tasks:
         return False, 0
     if child.step in owner.stopping_calls:

@@ -27,7 +27,10 @@ from tq.model.limits import SIGNALS_MAX, STEPS_MAX, WAITS_MAX
 
 
 class Arrival(NamedTuple):
-    """A signal without its value. Older ones sort first. `number` is 0 for those of version 3."""
+    """Identifies a signal by its arrival, without its value. Older ones sort first.
+
+    `number` is 0 for those of cluster version 3.
+    """
 
     at_ms: int
     number: int
@@ -130,7 +133,7 @@ def _take_unread(
 
 
 def _pass_to_wait(state: MachineState, owner: Durable, number: int, unread: StepRecord, to: int) -> None:
-    """Give a signal that has a row to an open wait that has one too. The signal's row becomes void."""
+    """Give a stored unread signal to an open wait. The signal's own row becomes void."""
     value = state.workflows.require(rows.value_key(owner.seq, number))
     void_step(state, owner, number, unread)
     owner.reached += 1

@@ -1,4 +1,4 @@
-"""Registers the compensation of a call that has completed, and names finished work that may have none.
+"""Registers the compensation of a completed call, and reports work that was left uncompensated.
 
 A task registers a compensation after its call has returned, so it can end in between. Two lists of its
 `Durable` hold the calls to name then:
@@ -69,7 +69,7 @@ def on_child_completed(state: MachineState, caller: Durable, number: int) -> Non
 
 
 def _register(state: MachineState, caller: Durable, number: int, call: StepRecord) -> None:
-    """Register the compensation of a call.
+    """Register the `compensate=` of a call whose child has completed.
 
     The task never asks for this step, so it has no name to be found by, and is not progress.
 
@@ -156,7 +156,9 @@ def on_run_ended(owner: Durable, token: int) -> None:
 
 
 def on_run_resumed(owner: Durable, number: int) -> None:
-    """Update `unreceived_calls` when a warm run gets this wait's outcome, and so has all earlier ones."""
+    """Update `unreceived_calls` when a warm run gets this wait's outcome, and so has received all earlier
+    ones.
+    """
     owner.unreceived_calls = (number,) if number in owner.unreceived_calls else ()
     owner.completed_index = 0  # as if its lease began now
 

@@ -61,7 +61,7 @@ def _reason_of_parent(owner: Owner) -> str:
 
 
 def was_cancelled_singly(owner: Composite, member: EndedRecord) -> bool:
-    """Whether a member of a failed chain or group was cancelled by itself, and not by that failure."""
+    """Whether a member of a failed chain or group was cancelled directly, and not because of that failure."""
     return member.state == CANCELLED and not member.reason.startswith(_reason_of_parent(owner))
 
 

@@ -182,7 +182,7 @@ def _failed_with(state: MachineState, above: list[_Ancestor]) -> Iterator[tuple[
 
 
 def _find_delegate(above: list[_Ancestor], failed_with: int) -> tuple[Durable, EndedRecord] | None:
-    """Return the calling task to retry in place of its descendant, if any.
+    """Return the calling task that must be retried in place of the requested descendant, if any.
 
     That is one that must start over, or must take its ordered key again before its children run.
     """
@@ -207,7 +207,10 @@ def _resume_through(
 
 
 def _check_failure_path(state: MachineState, record: EndedRecord, restart: bool) -> InvalidStatus | None:
-    """Refuse a retry if a compensated task between this one and its root cause would only fail it again."""
+    """Return an error if a retry would only fail again, because a task below it has been compensated.
+
+    That is any task between this one and the root cause of its failure.
+    """
     cause = state.find_ended(record.cause_id) if record.cause_id else None
     if cause is None:
         return None

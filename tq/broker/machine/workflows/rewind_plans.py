@@ -93,7 +93,7 @@ def unknown_step_error(task_id: bytes, name: str, names: list[str]) -> BadReques
 
 
 def _scope(step: StepRecord) -> str:
-    """The prefix of the names of the steps inside a step."""
+    """Return the prefix of the names of the steps that are nested in this one."""
     return _scope_of(step.name, step.occurrence)
 
 

@@ -50,7 +50,10 @@ def insert(
 
 
 def link_listed(state: MachineState, owner: Durable, inbox: Inbox, limit: int) -> Inbox:
-    """Move up to `limit` signals from the end of `Inbox.unread` to the front of the linked list."""
+    """Convert up to `limit` of an inbox's unread signals from the list of older versions to the linked list.
+
+    They move from the end of `Inbox.unread` to the front of the linked list.
+    """
     for number in reversed(inbox.unread[-limit:]):
         step = state.workflows.step(owner.seq, number)
         state.workflows.write_step(owner, number, step._replace(next_signal=inbox.first))

@@ -87,7 +87,10 @@ def _check_receiver(owner: Durable) -> TqError | None:
 
 
 def _bind_to_occurrence(state: MachineState, owner: Durable, command: AddSignal) -> None:
-    """Give a signal to the first wait of its name that has neither a signal nor a passed deadline."""
+    """Give a signal to the first wait for its name that is still open, as cluster version 3 did.
+
+    That is a wait with neither a signal nor a passed deadline.
+    """
     _, name, signal_id, value = command[:4]
     table = state.workflows
     number, step = _next_receiver(state, owner, name)

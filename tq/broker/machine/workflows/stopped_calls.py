@@ -121,7 +121,7 @@ def _unlist(state: MachineState, owner: Durable, number: int) -> None:
 
 
 def _settle(state: MachineState, owner: Durable, number: int) -> int:
-    """Cancel the child, or else compensate it if it has completed. Return the work done."""
+    """Cancel the child of a cancelled call, or compensate it if it has completed. Return the work done."""
     was_running = number in owner.stopping_calls
     _unlist(state, owner, number)
     call = state.workflows.step(owner.seq, number)

@@ -137,7 +137,10 @@ def drop_checkpoint(state: MachineState, seq: int) -> None:
 
 
 def rewind_round(state: MachineState, seq: int) -> None:
-    """Rewind the stream of a task that is retried from a step. The values of its earlier rounds stay."""
+    """Reset the stream of a task that is retried from a step.
+
+    The values from before its last `continue_as_new` stay.
+    """
     stream = state.workflows.stream(seq)
     if stream.checkpoint or stream.follows:
         _write(state, seq, stream._replace(checkpoint=b"", follows=()))

@@ -12,7 +12,7 @@ from tq.model.limits import WAITS_MAX
 from tq.model.task import BLOCKED, SCHEDULED
 
 DISPLACED_MAX = 10
-"""How many of the last entries in a full list of waits are searched for a call to displace.
+"""How many entries at the end of a task's full list of waits are searched for a call to drop from it.
 
 A sleep or a wait for a signal then takes that call's place.
 """
