@@ -1,4 +1,7 @@
-"""Decides what a handler's exception means for its task. A group means what its strongest member does."""
+"""Decides what a handler's exception means for its task.
+
+For an exception group, the member with the strongest meaning decides.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +29,7 @@ REFUSED_KEY_DELAY_S = 5
 
 
 class Meaning(IntEnum):
-    """What one exception asks for, weakest first."""
+    """What an exception asks tq to do with its task, weakest first."""
 
     STOPPED = 0
     SNOOZE = 1

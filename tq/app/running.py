@@ -22,13 +22,16 @@ from tq.model.task import TIMEOUT_MS_MAX
 from tq.telemetry.task_logger import TaskLogger
 
 WAITED_MS_MAX = 1_000
-"""The longest wait for a child process that a lease covers as it is. After a longer one it is extended."""
+"""How long a task may wait for a child process before its lease must be extended to cover that."""
 AFTER_STEP_MS = 200
-"""A step counts as in progress for this long after its save, so that its compensation can be registered."""
+"""How long after its save a step still counts as in progress, so that its compensation can be registered."""
 LONG_HISTORY_STEPS, LONG_HISTORY_WARM_MS = 32, 30_000
-"""Without `keep_warm`, a run that has replayed this many steps stays warm for this long."""
+"""The replayed steps from which a run stays warm even without `keep_warm`, and for how long."""
 RENEWAL_DIVISOR = 10
-"""The divisor of the timeout that a saved step adds to a lease extension, so the next steps need none."""
+"""Sets the spare time, as a fraction of the timeout, that a saved step adds when it extends the lease.
+
+The next steps then need no extension.
+"""
 
 
 class Warmth(Protocol):

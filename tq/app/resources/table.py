@@ -37,7 +37,7 @@ class Holder:
 
     @property
     def is_halted(self) -> bool:
-        """Whether the holder may never end, for a reason outside the table."""
+        """Whether the holder may never release its values, for a reason that the table does not track."""
         return False
 
 
@@ -126,7 +126,10 @@ class ResourceTable:
         self._values.setdefault(value.resource, []).append(value)
 
     def still_replaced(self, value: Value) -> list[Value]:
-        """Return the reset values that must still close before this one opens. Only its opener calls this."""
+        """Return the resource's reset values that must still close before its new `value` may open.
+
+        Only the code that opens `value` calls this.
+        """
         value.replaced = [each for each in value.replaced if each.state is not State.CLOSED]
         return value.replaced
 
@@ -151,7 +154,10 @@ class ResourceTable:
             self._values.pop(value.resource, None)
 
     def unused(self, value: Value) -> Iterator[Value]:
-        """Yield a value and its dependents, as far as they are due to close. Close each before the next."""
+        """Yield a reset value and those that depend on it, if nothing holds them any more.
+
+        Close each before taking the next.
+        """
         for each in value.dependents:
             yield from self.unused(each)
         if value.is_reset and value.state is not State.OPENING and not value.holders:
@@ -178,7 +184,7 @@ class ResourceTable:
         return value
 
     def reset(self, resource: ResourceSpec, holder: Holder | None) -> tuple[list[Value], list[Value]]:
-        """Reset the holder's value or, if it has not asked for one, the open ones.
+        """Mark a resource's values as reset: the holder's own or, if it has not asked for one, the open ones.
 
         Return those, and all the values that are reset now and were not before, dependents first.
         """
@@ -256,7 +262,7 @@ class ResourceTable:
         return next((path for path in self._openings_behind(resource) if path[-1] is holder), ())
 
     def is_deadlocked(self, value: Value) -> bool:
-        """Whether the values that this one replaces may never close while it waits for them."""
+        """Whether a new value may wait for ever for the reset values that it replaces to close."""
         paths = (path for each in list(self.unattributed.awaited) for path in self._openings_behind(each))
         return any(value in path for path in paths) or all(map(self._is_stuck, value.replaced))
 
@@ -282,8 +288,8 @@ class ResourceTable:
     def _openings_behind(
         self, resource: ResourceSpec, path: tuple[Value, ...] = ()
     ) -> Iterator[tuple[Value, ...]]:
-        """Yield each chain of values being opened in which one waits for the next, starting at this
-        resource.
+        """Yield each chain of resources that are being opened and wait for one another, starting at this
+        one.
         """
         for value in self.values(resource):
             if value.state is State.OPENING and value not in path:

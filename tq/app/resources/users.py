@@ -44,7 +44,7 @@ class ResourceUser(Attempt):
             self._paused_s = paused_s + (clock.monotonic_ms() - started_ms) / 1000
 
     def finish(self) -> None:
-        """End the attempt, and close the reset values of which it was the last user."""
+        """End the attempt's use of resources, and close the reset values of which it was the last user."""
         for value in self._end():
             with self.paused(value.resource):
                 close_if_unused(value)

@@ -75,7 +75,9 @@ class LiveValue(Value, ABC):
     async def aclose(self) -> None: ...
 
     def _waits_for_replaced(self) -> Iterator[float]:
-        """Yield delays until the replaced values have closed, or have been stuck for too long."""
+        """Yield the pauses to sleep until the values that this one replaces have closed, or are stuck too
+        long.
+        """
         moved_s = time.monotonic()
         for delay_s in poll_delays():
             if not TABLE.still_replaced(self):

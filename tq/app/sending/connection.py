@@ -70,7 +70,7 @@ class _Arguments(NamedTuple):
 
 
 class _Replaced(NamedTuple):
-    """The address and API key that the served App had, before its worker was given another address."""
+    """The address and API key that an App had before `tq-worker` was given another broker address."""
 
     location: Location
     api_key: str | None

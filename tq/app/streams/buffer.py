@@ -117,7 +117,7 @@ class EmitBuffer:
         return acknowledge
 
     def discard(self) -> None:
-        """Give up the values that are left when the attempt ends."""
+        """Drop the values that are still unsent when the attempt ends."""
         with self._lock:
             self._values, self._bytes = [], 0
 

@@ -51,9 +51,7 @@ class Grace(Enum):
     """The state of the period in which a replay waits for slow branches to repeat an earlier run's values."""
 
     NOT_BEGUN = auto()
-    """Before the wait for slow branches, any missing value is a repeat, unless it was emitted at this
-    position.
-    """
+    """The wait has not begun. A missing value is a repeat, unless it was emitted at this position."""
     RUNNING = auto()
     """While the replay waits for slow branches, any missing value that is emitted is a repeat."""
     OVER = auto()

@@ -60,7 +60,7 @@ class Pass:
         return segment
 
     def inherit(self, items: int) -> None:
-        """Put first the stream's `items` from before the task continued as new."""
+        """Start with the stream's `items` from before the task continued as new."""
         self.segments.insert(0, Segment((STREAM,), inherited=items))
         self._sealed += 1
 
@@ -81,7 +81,10 @@ class Pass:
         return self.add(Segment(steps))
 
     def take_back(self, key: Key) -> bool:
-        """Remove the values of a step or call. Return whether any of them has been written."""
+        """Remove the values that a failed or cancelled step or call has emitted.
+
+        Return whether any of them has been written to the stream.
+        """
         self.streaming.pop(key, None)
         segments = self.by_step.pop(key, ())
         for segment in segments:

@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 
 ExecutorKind = Literal["auto", "async", "thread", "process"]
 _MSGPACK_PREFIXES = (b"\x92", b"\xdc", b"\xdd")
-"""The possible first bytes of a two-element msgpack array. JSON starts with none of these."""
+"""The first bytes by which a msgpack call, a two-element array, is told from a JSON one."""
 FALLBACK_NAME = OTHER_TYPES
 CALL_SHAPES_MAX = 256
 """How many valid shapes of arguments are cached per task. Further ones are checked on every send."""
@@ -216,7 +216,10 @@ class Definition:
     def _decode_member(
         self, payload: bytes, metadata: Mapping[str, str]
     ) -> tuple[list[object], dict[str, object]]:
-        """Decode a member of a JSON workflow. Its first argument is a result, converted only on request."""
+        """Decode the call of a task in a workflow that was sent as JSON.
+
+        Its first argument is the previous result, which is converted only on request.
+        """
         args, kwargs = unpack_arguments(payload, self.types)
         own_args, kwargs = self._json_member_arguments.convert(metadata[JSON_ARGUMENTS], args[1:], kwargs)
         args = [*args[:1], *own_args]

@@ -144,7 +144,10 @@ class KeyTemplates:
         return {**kwargs, **bound.arguments}
 
     def _identity(self, template: str, values: Mapping[str, object]) -> str:
-        """Format a key that is only compared. With encryption, it must not show the arguments."""
+        """Fill in a key template whose result the broker only compares.
+
+        With encryption, the key must not show the arguments.
+        """
         key = self._format(template, values)
         if self._encryption is None or "{" not in template:
             return key

@@ -18,8 +18,9 @@ class LimitChecks:
 
     def __init__(self) -> None:
         self._first: dict[tuple[type, str, str], tuple[str, Concurrency | Rate]] = {}
-        """The first task type and limit that were declared, by kind of limit, name and key without
-        parameters.
+        """The first task type to declare each limit, with that limit, to compare later declarations with.
+
+        It is keyed by kind of limit, name, and key without parameters.
         """
 
     def check(self, definition: Definition) -> None:

@@ -30,7 +30,7 @@ from tq.model.task import DEFAULT_QUEUE, FlowSpec, Limit, TaskSpec
 
 
 class _Omitted(int):
-    """A default number that can be told from the same number given by the caller, even after a copy."""
+    """A default number that can be told apart from the same number given by the caller, even after a copy."""
 
 
 _OMITTED_CAP = _Omitted(DEFAULT_CAP_S)

@@ -13,7 +13,7 @@ from tq.app.values.serialization import DEPTH_MAX, FROZEN_TAG, FROZENDICT, TUPLE
 from tq.model.payloads import Tag
 
 EXCEPTION_TAG = ExtType(Tag.OBJECT, b"tq:Exception")
-"""Marks an exception inside a value."""
+"""The msgpack tag that marks an exception inside a value."""
 _SIZED = (str, bytes, bytearray, list, tuple, dict, set, frozenset, FROZENDICT or dict)
 _SECRET_CLASS = b"pydantic.types:Secret"
 
@@ -92,7 +92,7 @@ class BoundedPacker:
             raise TooLarge
 
     def _simpler(self, value: Any) -> object:
-        """Convert only the value's outermost level."""
+        """Convert the outermost level of a value to one that msgpack can encode."""
         cls = type(value)
         if cls is tuple:
             return [TUPLE_TAG, list(value)]

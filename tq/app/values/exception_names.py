@@ -78,7 +78,7 @@ def _loaded_class(name: str, given: object) -> type[BaseException] | None:
 
 
 def _exception_classes() -> Iterator[type[BaseException]]:
-    """Yield every class that can be saved once, with older siblings first."""
+    """Yield each loaded exception class that can be saved, once. Of two siblings, the older comes first."""
     pending: list[type[BaseException]] = list(_SAVED_BASES)
     seen = set()
     for cls in pending:

@@ -50,7 +50,10 @@ ATTACHED = "is the data that Python attached, which is never saved"
 _ITEM_BYTES = 16
 """The bytes that a saved value of an exception takes in addition to its contents."""
 _ENTRY_BYTES = 72
-"""The room for each argument and attribute, so that its name and the cause of its loss always fit."""
+"""The bytes reserved for each argument and attribute of a saved exception.
+
+Its name, and the reason if its value is left out, then always fit.
+"""
 _RECORD_BYTES = 64
 _DETAIL_BYTES_MIN = 32
 
@@ -171,7 +174,7 @@ class ExceptionWriter:
     def _state(
         self, error: BaseException, record: Record, count_max: int
     ) -> tuple[tuple[object, ...], dict[str, Any]]:
-        """Return the arguments and attributes to save, and note in the record those that are not."""
+        """Return an exception's arguments and attributes to save, and note in the record those left out."""
         args = (error.message,) if isinstance(error, BaseExceptionGroup) else ARGS.__get__(error)
         if not (isinstance(error, BaseExceptionGroup) or is_validation_error(type(error))):
             allocate(type(error), args)  # fail now rather than in a later run
@@ -232,14 +235,17 @@ class ExceptionWriter:
     def _argument(
         self, record: Record, _: BaseException, position: int, value: object, bytes_max: int
     ) -> int:
-        """Save an argument, and return its size. It cannot refer back, since the instance is made from it."""
+        """Save one of an exception's arguments, and return its size.
+
+        It cannot refer back to the exception, since that is made from it.
+        """
         record["args"][position] = item = self._item(value, bytes_max)
         return size_of(item)
 
     def _attribute(
         self, record: Record, error: BaseException, name: str, value: object, bytes_max: int
     ) -> int:
-        """Save an attribute, and return its size."""
+        """Save one of an exception's attributes, and return its size."""
         if (
             name in HEADERS_FIELDS
             and not isinstance(value, dict)
@@ -272,7 +278,10 @@ class ExceptionWriter:
         return NESTED if packer.has_exceptions else VALUE, bytes(packer.packed)
 
     def _nested(self, error: BaseException, bytes_max: int) -> object:
-        """Return the position of an exception that is being saved, or the record and text of another."""
+        """Return the saved form of an exception inside another: its record and text.
+
+        For one that is being saved already, return its position instead.
+        """
         for position, each in enumerate(self._open):
             if each is error:
                 return position
@@ -364,7 +373,10 @@ class ExceptionWriter:
         return text[:TEXT_CHARS_MAX]
 
     def _argument_text(self, value: Any) -> str:
-        """Return the text that replaces an argument. That of a large container would take long to make."""
+        """Return the text that stands in for an exception's argument that cannot be saved.
+
+        It is not the `str` of a large container, which would take long to make.
+        """
         if issubclass(type(value), str):
             return self._text(value[: 4 * TEXT_CHARS_MAX])
         if shows_credentials(value):

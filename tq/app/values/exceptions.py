@@ -35,7 +35,10 @@ from tq.errors import BadRequest, PayloadTooLarge, TaskFailed
 from tq.model.limits import STEP_ERROR_CHARS_MAX, STEP_EXCEPTION_BYTES_MAX
 
 STEP_RECORD_BYTES_MAX = STEP_EXCEPTION_BYTES_MAX * 7 // 8
-"""The size that the writer aims for. Its sizes are estimates, and encryption adds some bytes."""
+"""The size that a step's saved exception should stay within.
+
+The writer's sizes are estimates, and encryption adds some bytes.
+"""
 
 
 def pack_exception(error: BaseException, types: ValueTypes) -> tuple[bytes, list[str]]:
@@ -51,7 +54,10 @@ def pack_exception(error: BaseException, types: ValueTypes) -> tuple[bytes, list
 
 
 def public_losses(cls: type, record: Record) -> dict[str, str]:
-    """Return the cause for each lost attribute that a handler may read. Lost arguments are saved as text."""
+    """Return why each public attribute of a saved exception was left out.
+
+    Lost arguments are saved as text.
+    """
     return {
         name.removeprefix("_"): cause
         for name, cause in record.get("lost", {}).items()
@@ -144,7 +150,10 @@ class ExceptionReader:
         return error
 
     def _value(self, name: str, item: Item | None, types: ValueTypes, lost: dict[str, str]) -> object:
-        """Return the value of an item. If this program cannot decode it, note that in `lost`."""
+        """Decode one argument or attribute of a saved exception.
+
+        If this program cannot, note that in `lost`.
+        """
         if item is None:
             return None
         form, contents = item

@@ -22,12 +22,18 @@ UNKNOWN_NAMES = "*"
 SHARED_NAMES = ("status", "cause", "error", "text", "code", "outcome", "leader", "retry_after_ms")
 """The attributes of TaskFailed that the task's own exception overrides, if it has them."""
 STAND_IN = "_tq_is_stand_in"
-"""The attribute that marks a class which tq has made under another's name, so no saved name finds it."""
+"""The attribute that marks a class which tq has made under another's name.
+
+Restoring an exception by name must not find such a class.
+"""
 ARGS = vars(BaseException)["args"]
 
 
 class Incomplete:
-    """A base class for restored exceptions that lack attributes. Reading a lost one gives no other value."""
+    """A base class for restored exceptions that lack some attributes.
+
+    Reading a lost attribute does not give another value, such as the class's default.
+    """
 
     __slots__ = ()
 

@@ -71,7 +71,7 @@ class JsonArguments:
         return self._match([(args, kwargs)], self._from_json if self._has_input else self._from_sdk)
 
     def _match(self, calls: list[Call], convert: Convert) -> Call:
-        """Convert the first of the calls that fits the signature."""
+        """Convert the first of the possible readings of a JSON payload that fits the function's signature."""
         for args, kwargs in calls:
             try:
                 bound = self._signature.bind(*args, **kwargs)
@@ -121,7 +121,10 @@ class JsonArguments:
                 yield [], {}
 
     def _is_whole_record(self, name: str, document: dict[str, Any]) -> bool:
-        """Whether the object is the parameter's value. A model would ignore keys that it does not know."""
+        """Whether a JSON object is one parameter's whole value, and not the arguments by name.
+
+        A model would ignore keys that it does not know.
+        """
         hint = self._hints.get(name, Any)
         for cls in map(bare, get_args(inner) if get_origin(inner := bare(hint)) is Union else (inner,)):
             fields = getattr(cls, "model_fields", None)
@@ -130,7 +133,10 @@ class JsonArguments:
         return hint not in _NOT_CONTAINERS
 
     def _is_valid_sequence(self, name: str, items: list[Any]) -> bool:
-        """Whether `[1]` is the list that `f(ids: list[int])` takes, as `[1, 2]` would be."""
+        """Whether a JSON array is one parameter's list, and not the positional arguments.
+
+        For `f(ids: list[int])`, `[1]` is the list, as `[1, 2]` would be.
+        """
         hint = bare(self._hints.get(name))
         if hint in (list, set, frozenset, tuple):
             return list(map(type, items)) != [list]
@@ -151,9 +157,7 @@ class JsonArguments:
         return self._convert(next(iter(self._signature.parameters), ""), value, self._from_sdk)
 
     def unmet_class(self, value: Any) -> type | None:
-        """Return the class of the first parameter if the value is a plain object or string instead, or else
-        None.
-        """
+        """Return the first parameter's class if the value is still a plain object or string, or else None."""
         hint = self._hints.get(next(iter(self._signature.parameters), ""))
         if type(value) in (dict, str) and isinstance(hint, type):
             with suppress(TypeError):  # Any, a TypedDict or a Protocol

@@ -20,7 +20,7 @@ from tq.model.limits import OFFLOAD_ABOVE_BYTES_MAX, OFFLOAD_ABOVE_BYTES_MIN, OF
 from tq.model.payloads import CALL_WITHOUT_INPUT, OFFLOADED_PREFIX
 
 ERROR_PREFIX = "OffloadFailed: "
-"""Begins the error of an attempt that could not write or read a value."""
+"""The start of the error of an attempt that could not write or read an offloaded value."""
 EARLIER_STORES_MAX = 4
 
 _UNIT_BYTES = {"B": 1, "kB": 1000, "KB": 1000, "KiB": 1024, "MB": 1000**2, "MiB": 1024**2}
@@ -115,7 +115,7 @@ def download(data: bytes, offloader: Offloader | None, deadline: Deadline) -> by
 
 
 def offloaded_bytes(data: bytes) -> int:
-    """Return the total size of the objects that a payload refers to."""
+    """Return the total size of the offloaded objects that a payload refers to."""
     try:
         return sum(each.size for each in _references(split_items(data)).values())
     except ObjectLost:
@@ -123,7 +123,7 @@ def offloaded_bytes(data: bytes) -> int:
 
 
 def is_same_store(first: Offload, second: Offload) -> bool:
-    """Whether each reads what the other writes."""
+    """Whether two Apps use the same object store, so that each can read what the other writes."""
     return first is second or all(
         writer._store.location() in [each.location() for each in (reader._store, *reader._earlier)]
         for writer, reader in ((first, second), (second, first))

@@ -10,7 +10,7 @@ from typing import Any, NoReturn
 HEADERS_CHARS_MAX = 8 * 1024
 """The total length of the saved headers of one response. The longest are left out first."""
 HEADERS_MAX = 1_000
-"""The largest mapping that is taken for headers."""
+"""The most entries of a mapping that is still taken for HTTP headers."""
 HEADERS_FIELDS = ("headers", "hdrs")
 """The attributes in which aiohttp and urllib keep the headers on the exception itself."""
 

@@ -38,7 +38,11 @@ def raw_result(item: bytes, prefix: bytes) -> bytes:
 
 
 def joined_call(before: bytes, call: bytes) -> bytes | None:
-    """Move the previous result, if the broker inserted one, into a restored call. None if it is malformed."""
+    """Put a chain's previous result into a call that has just been decrypted or downloaded.
+
+    `before` is what the broker stored ahead of the call, with that result if there is one. Returns None if it
+    is malformed.
+    """
     if before == CALL_WITHOUT_INPUT:
         return call
     if before.startswith(_CALL_WITH_INPUT) and is_call_payload(call):

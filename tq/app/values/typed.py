@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from tq.app.values.json_arguments import JsonArguments
 
 CONVERTERS_MAX = 256
-"""Converters that are cached. Building one takes about a millisecond."""
+"""The most type converters that are cached. Building one takes about a millisecond."""
 
 Unpack: TypeAlias = Callable[[bytes, ValueTypes], object]
 

@@ -49,7 +49,7 @@ _BRANCH: ContextVar[_Branch | None] = ContextVar("tq_branch", default=None)
 
 
 class Raised(NamedTuple):
-    """An exception that a step or call has raised in a branch.
+    """The record of an exception that a step or call has raised in a branch.
 
     number: counts the run's failures from 0.
     position: where the steps that began afterwards start in the run's log.

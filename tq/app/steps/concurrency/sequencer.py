@@ -216,7 +216,7 @@ class Sequencer:
             self.note_work()
 
     def note_work(self) -> None:
-        """Restart the timers that end an idle run.
+        """Note that the run has made progress, which restarts the timers that would end it as idle.
 
         Call this when an operation or its function ends, and when a `keep_running` block begins or ends.
         """
@@ -296,7 +296,7 @@ class Sequencer:
         return any(turn.rank[0] == STARTING and not turn.has_come for turn in self.turns)
 
     def postpone(self) -> None:
-        """Restart the count of event loop iterations that must pass before the next turn is served."""
+        """Delay the next turn, by restarting the count of event loop iterations that must pass before it."""
         self._iterations = 0
         if self.turns and not self._is_ticking and not self._loop.is_closed():
             self._is_ticking = True

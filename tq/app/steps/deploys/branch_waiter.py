@@ -27,8 +27,9 @@ class BranchWaiter:
         self._patches: set[Operation] = set()
         self._answers = 0
         self._ends_ms: dict[bool, int] = {}
-        """The deadlines of the waits for other branches: under True for `ctx.patched`, under False for
-        others.
+        """When the waits for other branches time out.
+
+        The key is True for `ctx.patched`, False for the others.
         """
 
     async def wait(self, op: Operation, is_decided: Callable[[], bool], *, is_patch: bool = False) -> None:

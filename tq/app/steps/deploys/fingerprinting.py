@@ -46,7 +46,9 @@ class Fingerprinter:
         self._replay = replay
         self._origins = origins
         self._unrecorded_call = call
-        """The task's own function and arguments, until the first step's fingerprint has recorded them."""
+        """The task's own function and arguments, kept until the first step's fingerprint has recorded
+        them.
+        """
 
     def complete(self, op: Operation, fingerprint: StepFingerprint) -> None:
         """Add to a new operation's fingerprint where it began, such as in a branch or an exception handler.

@@ -160,7 +160,9 @@ class InputComparer:
         return len(saved.marks) < MARKS_MAX * MARK_BYTES and bool(self._unmarked(pair))
 
     def _unmarked(self, pair: _Pair) -> list[tuple[object, object]]:
-        """Return the first scalars of an input that the saved one lacked, each with its key or field."""
+        """Return the first scalars of an input that were not in the saved input, each with its key or
+        field.
+        """
         digester = self._replay.digester
         scalars = digester.flatten(pair.value).scalars[:MARKS_MAX]
         return [

@@ -35,7 +35,7 @@ Beyond that, a collection has a checksum, and any change saves all of it.
 """
 END_ITEMS = 2
 FEW_ITEMS = 10
-"""The number of nested containers up to which a collection's are always watched for changes."""
+"""How many nested containers a collection can hold and still always have each one watched for changes."""
 DEPTH_MAX = 32
 PROBLEM_CHARS_MAX = 160
 DEPS = "ctx.deps"
@@ -145,7 +145,7 @@ class ChangeTracker:
         self._changed: dict[int, object] = {}
         """The containers that any step of the run has changed, by their ids."""
         self._changes_long: dict[str, bool] = {}
-        """By step name, whether a checksum has ever found a change in a long collection."""
+        """Whether a checksum has ever found that a step changed a long collection, by step name."""
 
     def start(self, scope: object, step_name: str, roots: Mapping[str, Any], *, is_alone: bool) -> InputWatch:
         """Begin to watch a step's inputs, before its function. scope: the step around it."""
@@ -206,7 +206,10 @@ class ChangeTracker:
 
 
 class _Copier:
-    """Takes snapshots of the containers in one input, except those that a running step already has one of."""
+    """Takes the snapshots by which a step's changes to one input are detected.
+
+    Containers that a running step already has a snapshot of are skipped.
+    """
 
     def __init__(
         self,
@@ -348,7 +351,10 @@ class _Finder:
 
 
 def _has_connected(copy: _Copy) -> bool:
-    """Whether a record has become a client, by opening a connection in an attribute that was None."""
+    """Whether an object in a step's inputs has opened a connection, in an attribute that was None.
+
+    It then counts as a client, whose attributes are not watched.
+    """
     now = shapes.attributes_of(copy.value)
     changed = {name: each for name, each in now.items() if copy.contents.get(name) is not each}
     return all(

@@ -157,7 +157,10 @@ class Misfit(Exception):
 
 
 def checksum(contents: Mapping[Any, Any], key: object) -> int:
-    """Return a checksum of the scalar under a key. All containers share one, and a missing key gives 0."""
+    """Return a checksum of the scalar under a key, to check that a saved change applies in a replay.
+
+    All containers share one checksum, and a missing key gives 0.
+    """
     if key not in contents:
         return 0
     value = contents[key]
@@ -271,7 +274,7 @@ def _follow(roots: Mapping[str, Any], path: Any) -> list[Any]:
 
 
 def _fits(target: Any, edit: Edit) -> bool:
-    """Whether a container is in the state that preceded an edit, as far as the edit tells."""
+    """Whether a saved change can be applied: the container is as it was before, as far as the edit tells."""
     if edit.shape == LIST or edit.removed is None:
         return len(target) == edit.size
     contents = shapes.contents_of(target, edit.shape) if edit.expected else {}
@@ -315,7 +318,7 @@ def _has_items(target: Any, edit: Edit) -> bool:
 
 
 def _merge(target: Any, edit: Edit) -> None:
-    """Append the items that the replayed code of another branch has not added already."""
+    """Apply a saved append to a list, except the items that another branch's replayed code has added."""
     for at, item in enumerate(edit.added, edit.start):
         if at >= len(target) or _parts(target[at]) != _parts(item):
             target.insert(at, item)

@@ -71,7 +71,9 @@ class Compensations:
         """
         self._added: set[Key] = set()
         self._dropped: dict[Key, str] = {}
-        """The calls whose saved `compensate=` this code no longer passes, each with its task type."""
+        """The calls whose saved `compensate=` this code no longer passes, each with that compensation's task
+        type.
+        """
 
     def identity(self, flow: Workflow[Any]) -> tuple[str, bytes]:
         return types_of(flow)[0], digests.of_compensation(flow, self._replay.values.encryption)

@@ -52,7 +52,7 @@ class Patches:
         return is_new
 
     def _is_confirmed(self, key: Key) -> bool:
-        """Whether a true answer of `ctx.patched` is final, because an earlier run saved a step after it."""
+        """Whether a True from `ctx.patched` is final, because an earlier run saved a step after it."""
         return patch_checksum(self._replay.stored(key)) in self._replay.history.confirmed_patches
 
     async def _answer(self, op: Operation) -> bool:

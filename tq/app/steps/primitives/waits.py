@@ -182,7 +182,7 @@ class Waits:
         return step
 
     async def _stay_warm_for_any(self, op: Operation) -> bool:
-        """Try to keep the run open until any of its waits ends.
+        """Try to keep the run warm until any one of its waits ends.
 
         A run that has saved nothing may have to store values or compensations, which only its end does.
         """
@@ -384,7 +384,7 @@ class Waits:
         return step
 
     def _is_overtaken(self, wait: Step, signals: tuple[str, ...]) -> bool:
-        """Whether a deploy has added a name to a wait, and a signal of that name preceded the one
+        """Whether a deploy has added a signal name to a wait, and such a signal came before the one
         received.
         """
         history = self._replay.history

@@ -72,7 +72,7 @@ class Failures:
         self._saved: dict[Key, _Failure] = {}
         self._first_raised: dict[int, _Failure] = {}
         self._last_raised: dict[int, _Failure] = {}
-        """The earliest and the latest failure of each exception object, by its id."""
+        """The first and the last step failure that raised each exception object, by the object's id."""
         self._unsaved_results: dict[Key, TqError] = {}
         self._repeated_results: dict[Key, TqError] = {}
         """The errors for step results that could not be saved, by step.

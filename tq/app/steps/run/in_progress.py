@@ -188,6 +188,6 @@ def _is_cancelled(runner: BranchRunner) -> bool:
 
 
 def _is_only_wait(branch: asyncio.Task[Any], key: Key) -> bool:
-    """Whether a branch is nothing but tq's own sleep or wait for a signal, as a race's loser may be."""
+    """Whether a branch is only one of tq's sleeps or signal waits, as the loser of a race may be."""
     is_own = getattr(branch.get_coro(), "__qualname__", "").startswith("TaskContext.")
     return is_own and key.kind not in (STEP, CALL)

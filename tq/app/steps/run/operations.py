@@ -281,7 +281,7 @@ class Operation:
         return False
 
     def end_warm_wait(self, *, has_outcome: bool) -> bool:
-        """End a warm wait: with an outcome, let every wait ask the broker, and else let the run end.
+        """End a warm wait. With an outcome, every wait asks the broker again; without one, the run ends.
 
         Returns `has_outcome`.
         """
@@ -297,7 +297,7 @@ class Operation:
         """Record that this wait has got a signal, so that older waits for that name get theirs first."""
 
     async def await_watchers(self) -> None:
-        """Let the waits that ended while this step ran give the code their outcomes before the step does."""
+        """Before a step returns, give the code the outcomes of the waits that ended while the step ran."""
 
     async def await_reactions(self) -> None:
         """Yield to the event loop, so that other branches can start or react to a cancellation or error.

@@ -183,7 +183,9 @@ class Replay:
     # Branches between the function's waits
 
     def expects_branch(self) -> bool:
-        """Whether this run has yet to reach an operation that a branch began after `last_wait`."""
+        """Whether a branch has yet to reach an operation that it began after `last_wait` in an earlier
+        run.
+        """
         if not self._branch_operations:
             return False
         expected = self._branch_operations.get(wait_checksum(self.last_wait))
@@ -290,7 +292,7 @@ class Replay:
 
     @property
     def is_as_deep(self) -> bool:
-        """Whether the run has replayed as many steps as the one that got furthest."""
+        """Whether this run has replayed as many steps as the earlier run that got furthest."""
         return self._replayed >= self.history.highest_depth
 
     @property
@@ -339,11 +341,13 @@ class Replay:
         return self._highest_position
 
     def is_next(self, position: int) -> bool:
-        """Whether no saved outcome lies between the last one that the code got and this position."""
+        """Whether the saved outcome at this position is the next in order for the code to get."""
         positions = self.history.positions
         return bisect_right(positions, self.last_position) >= bisect_right(positions, position - 1)
 
 
 def wait_checksum(wait: Key | None) -> int:
-    """Return the `StepFingerprint.after_wait` of an operation that a branch begins after this wait."""
+    """Return the checksum that records, in `StepFingerprint.after_wait`, after which wait a branch's step
+    began.
+    """
     return crc32(ascii(tuple(wait or ())).encode())

@@ -73,4 +73,4 @@ class StreamEvents(Protocol):
         """Store the remaining values and, if the run ends in a wait, where the next run is to continue."""
 
     def on_run_ended(self) -> None:
-        """Give up the values that could not be stored."""
+        """Drop the emitted values that could not be stored, because the run has ended."""

@@ -20,13 +20,13 @@ DIGEST_BYTES, KEY_CHECK_BYTES = 6, 2
 VALUES_MAX = 100
 """The most values of one call that go into its digest. A longer list or dict is only sampled."""
 SAMPLES_MAX = SAMPLE_ITEMS = 10
-"""How many long values count in a digest, and how many items at each end of a long list."""
+"""How many long values of a call are sampled for its digest, and how many items at each end of a list."""
 TEXT_CHARS_MAX = 1_000
-"""How much of a long string counts in a digest, beside its length."""
+"""How many characters of a long string go into a digest, in addition to its length."""
 CALLS_MAX = 100
-"""How many tasks at each end of a large workflow count in its digest, beside their number."""
+"""How many tasks at each end of a large workflow go into its digest, in addition to their number."""
 PAYLOAD_BYTES_MAX = 64 * 1024
-"""The largest call whose arguments are compared."""
+"""The largest serialized call whose arguments a replay compares with the saved ones."""
 
 _SHORT = frozenset({type(None), bool, int, float})
 _SIZED = frozenset({list, tuple, dict, range})

@@ -35,7 +35,7 @@ class Names:
     """
 
     def __init__(self, saved: Mapping[Key, Step], reached: Mapping[Key, None]) -> None:
-        """Keep references to the two mappings, which are filled later."""
+        """Keep references to the run's saved and reached steps, which are filled in later."""
         self.moved_from: set[str] = set()
         self._saved = saved
         self._reached = reached
