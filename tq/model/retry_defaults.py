@@ -10,10 +10,9 @@ UNUSED_DELAYS = "retry lists delays, which only the custom strategy uses; set th
 
 
 def with_written_delays(policy: RetryPolicy) -> RetryPolicy:
-    """Raise a retry policy's default cap if it would override the delays that the sender wrote.¶That is, if
-    it would cut a given delay, or keep a long base delay from growing.
+    """Lift a retry policy's default cap if it would override the delays that the sender wrote.
 
-    A given cap stays.
+    That is, if it would cut a given delay, or keep a long base delay from growing. A given cap stays.
     """
     if policy.cap_ms is not DEFAULT_CAP_MS:
         return policy

@@ -94,9 +94,7 @@ class StoreRegistry:
             self._record_at_s = time.monotonic() + RECORD_AGAIN_SECONDS
 
     def judge(self, lost: ObjectLost, stores: Sequence[ObjectStore], limit: TransferTime) -> OffloadFailed:
-        """Return the error for an offloaded object that none of the App's stores has: lost, or in another
-        store.
-        """
+        """Return the error for a missing offloaded object, which may be lost or in another store."""
         unknown = f"the object store {stores[0].name} lacks an object, and may be the wrong one"
         try:
             others = self._others(recorded := self._read(), stores, limit)

@@ -189,10 +189,7 @@ def delete_ended(state: MachineState, task_id: bytes, record: EndedRecord) -> No
 
 
 def _delete_owner(state: MachineState, owner: Owner) -> None:
-    """Delete a task that has steps or members, without dropping any compensation that is still due.
-
-    Deleting a task must not drop its compensations, or those below it.
-    """
+    """Delete a task that has steps or members, without dropping its compensations or those below it."""
     is_whole = not (isinstance(owner, Composite) and owner.missing)
     if owner.phase in WINDING_DOWN and is_whole and state.version >= WIND_DOWN_VERSION:
         owner.is_deleted = True

@@ -37,9 +37,9 @@ def read_periods(read: Callable[[bytes], bytes | None], task_type: str) -> list[
 
 
 def in_force(periods: Sequence[ParameterPeriod], created_ms: int, ended_ms: int) -> tuple[Parameters, ...]:
-    """Return the parameter names that a task's type had during the task's life, to label its
-    arguments.¶ended_ms: 0 for a live task.
+    """Return the parameter names that a task's type had during the task's life.
 
+    ended_ms: 0 for a live task.
     The last is the newest of those that were in use longest.
     """
     found = [each for each in periods if not (0 < ended_ms < each.since_ms or 0 < each.until_ms < created_ms)]

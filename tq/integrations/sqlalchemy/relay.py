@@ -233,10 +233,10 @@ class CommitRelay(Relay):
             sleep_interruptibly(seconds)  # the lock is in another process, so it can only be polled
 
     def _claim(self) -> list[int]:
-        """Lock the commit's rows and return their ids, waiting for any relay that holds one.¶The task then
-        exists when the commit returns.
+        """Lock the commit's rows and return their ids, waiting for any relay that holds one.
 
-        Others' rows are locked afterwards and without waiting, so that two commits cannot deadlock.
+        The task then exists when the commit returns. Others' rows are locked afterwards and without waiting,
+        so that two commits cannot deadlock.
         """
         wanted = self._left[:BATCH_ROWS_MAX]
         sizes = self._lock(wanted, skip_locked=False)

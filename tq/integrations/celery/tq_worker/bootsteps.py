@@ -31,9 +31,9 @@ log = logging.getLogger("tq.celery")
 
 
 class Bootsteps:
-    """Runs a Celery application's bootsteps and timer.¶One thread starts the steps, runs the timer and stops
-    them, so none of these overlap, as in Celery.
+    """Runs a Celery application's bootsteps and timer.
 
+    One thread starts the steps, runs the timer and stops them, so none of these overlap, as in Celery.
     Raises ImproperlyConfigured for an enabled step that needs Celery's worker.
     """
 
