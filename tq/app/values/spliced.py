@@ -32,7 +32,10 @@ def split_items(data: bytes) -> list[bytes]:
 
 
 def raw_result(item: bytes, prefix: bytes) -> bytes:
-    """Return an item's contents if it is bytes with this prefix, as the broker passes on a raw result."""
+    """Return the contents of a msgpack `bin` item if they start with `prefix`, or else empty bytes.
+
+    The broker wraps a raw handler's result in such an item.
+    """
     header = _BIN_HEADER_BYTES.get(item[0])
     return item[header:] if header and item.startswith(prefix, header) else b""
 

@@ -76,7 +76,7 @@ class DiskReserve:
         self._measured_ms = now_ms()
         self._cluster = cluster
         self.add_cluster_disks: Callable[[Health], Health] = lambda health: health
-        """Adds the nodes that cannot catch up to a health report; see `rejoin`."""
+        """A function that adds to a health report the nodes that cannot catch up; see `rejoin`."""
         self.backlog_bytes: Callable[[], int] = lambda: 0
         """Returns the size of the acknowledged rows that the store has yet to write."""
         self._quorum_problem = ""

@@ -26,7 +26,10 @@ from tq.model.namespaces import DEFAULT_NAMESPACE
 
 EVALUATE_S = 10.0
 POLL_S = 1.0
-"""How often the posting and the heartbeat look for work. Slack takes one message a second."""
+"""How often the broker checks for an alert to post, or a heartbeat to send.
+
+Slack takes one message a second.
+"""
 RETRY_S, RETRY_S_MAX = 10.0, 300.0
 HEARTBEAT_S = 60.0
 COUNT_MS, COUNT_WAIT_S = 60_000, 10.0

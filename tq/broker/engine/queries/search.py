@@ -40,7 +40,10 @@ TICK_S = 0.002
 """A pause that is long enough for the timestamps of log entries to advance."""
 _INDEXED = ("", "status", "type", "queue")
 _INDEX_CURSOR = 2**52
-"""The offset of a count's cursor if it is the number of a queue and task type, and not of a task."""
+"""What is added to a count's cursor to mark it as a position in the index, and not a task's number.
+
+That position is the number of a pair of queue and task type.
+"""
 
 
 class _Match(NamedTuple):
