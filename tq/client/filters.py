@@ -12,6 +12,10 @@ from tq.protocol.validate import check_request
 from tq.telemetry.logs import get_logger
 
 UNREADABLE = "encrypted, offloaded, over 64 KiB, or positional or omitted and not declared by a worker"
+WHY_KEPT = (
+    "a task stays while another needs it, and a member or child is deleted only with its workflow, so cancel"
+    " that if necessary, and purge its status"
+)
 
 _log = get_logger("client")
 
@@ -132,8 +136,17 @@ def describe_cancelled_members(count: int) -> str:
     return f"{tasks} cancelled and kept, because a member or child is deleted only with its workflow"
 
 
+def warn_of_kept(count: int) -> None:
+    if count:
+        tasks = "1 matching task was" if count == 1 else f"{count:,} matching tasks were"
+        _log.warning("tasks_left", f"{tasks} not purged; {WHY_KEPT}", tasks=count)
+
+
 def warn_of_left_tasks(changed: Outcome) -> None:
     warn_of_unreadable(changed.unreadable)
+    if changed.reason:
+        tasks = "1 task was" if changed.skipped == 1 else f"{changed.skipped:,} tasks were"
+        _log.warning("tasks_left", f"{tasks} skipped; for example, {changed.reason}", tasks=changed.skipped)
     if changed.running:
         _log.warning("tasks_left", describe_running(changed.running), tasks=changed.running)
     if changed.cancelled:

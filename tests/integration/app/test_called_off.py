@@ -125,7 +125,7 @@ def test_a_purge_keeps_a_sent_task_for_its_sender(tq_app, app, admin, charge, fi
 
     purged = admin.run("purge", "--status", "completed", "--older-than", "0", "--yes", *filters)
 
-    assert re.search("kept +1: .*another task needs", purged.out)
+    assert re.search("kept +1: .*another needs", purged.out)
     assert tq_app.finish(handle) == "card"
 
 
@@ -208,3 +208,28 @@ def test_a_task_is_warned_once_when_its_steps_take_half_of_their_bytes(tq_app, a
 
     (warning,) = warnings("many_steps")
     assert "of the 5,000 bytes" in warning and "continue_as_new" in warning
+
+
+def test_a_purge_by_filter_says_that_it_has_kept_the_members_of_a_workflow(tq_app, admin, charge):
+    group(charge.s("declined"), charge.s("other")).send()
+    tq_app.drain()
+
+    purged = admin.run(
+        "purge", "--status", "completed", "--since", "2000-01-01", "--older-than", "0", "--yes"
+    )
+    with logged() as log:
+        assert tq_app.client.purge("completed", since="2000-01-01T00:00Z") == 0
+
+    assert re.search("kept +1: .*deleted only with its workflow", purged.out)
+    assert [line["tasks"] for line in log.lines("tasks_left")] == [1]
+
+
+def test_a_retry_by_filter_says_why_it_has_skipped_a_task(tq_app, charge):
+    run = group(charge.s("declined"), charge.options(delay="1d").s("later")).send()
+    tq_app.drain()
+    run.cancel()
+
+    with logged() as log:
+        assert tq_app.client.retry_tasks(task_type=charge.name) == 0
+
+    assert "1 task was skipped" in log.text and run.id in log.text

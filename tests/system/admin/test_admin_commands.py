@@ -151,7 +151,7 @@ def test_purge_keeps_recent_tasks(admin: Admin) -> None:
     admin.submit("--type", "t", "--queue", "young")
     command = ("purge", "--status", "pending", "--older-than", "7d", "--queue", "young", "--yes")
     assert admin.document(*command)["purged"] == 0
-    assert "1: another task needs them, or they are newer or belong to a workflow" in admin.run(*command).out
+    assert "1: not old enough" in admin.run(*command).out
 
 
 # ---------------------------------------------------------------- queues, workers and the cluster

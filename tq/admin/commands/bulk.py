@@ -386,6 +386,9 @@ def purge(
 
     Shows a count and asks for confirmation. Waiting tasks are cancelled first.
     """
+    from tq.client.filters import WHY_KEPT
+    from tq.client.sync.bulk import count_kept
+
     if wanted.state in (0, IN_PROGRESS):
         raise typer.BadParameter(
             "--status is required, and must not be in_progress; cancel running tasks first"
@@ -402,7 +405,8 @@ def purge(
     with connected_for_write(options) as client:
         counted = selected._replace(top_level=wanted.top_level or is_finished)
         changed = bulk.run(client, messages.Purge(wanted.state), selected, action, yes=yes, counted=counted)
-        kept = max(0, _total(client, wanted) - changed.running) if wanted.has_only() else 0
+        kept = count_kept(client.call, selected) if is_finished else 0
+        newer = _total(client, wanted) - kept - changed.running if wanted.has_only() else 0
         is_pending = wanted.state == PENDING and wanted.has_only()
         delayed = sum(
             _total(client, wanted._replace(state=state)) for state in (SCHEDULED, RETRYING) if is_pending
@@ -413,16 +417,18 @@ def purge(
     if changed.running:
         pairs.append(("left running", f"{number(changed.running)}: their members or children run"))
     if kept:
-        advice = "belong to a workflow, and are deleted with it; cancel it if necessary, and purge its status"
-        pairs.append(("kept", f"{number(kept)}: another task needs them, or they are newer or {advice}"))
-    elif changed.skipped and is_finished:
-        pairs.append(("kept", f"{number(changed.skipped)}: another task needs them, or they have changed"))
+        pairs.append(("kept", f"{number(kept)}: {WHY_KEPT}"))
+    elif (skipped := changed.skipped - changed.running) > 0:
+        pairs.append(("skipped", f"{number(skipped)}: they have changed since the count"))
+    if newer > 0:
+        pairs.append(("newer", f"{number(newer)}: not old enough, or changed since the count"))
     if delayed:
         advice = f"purge their status too, or cancel them with `tq-admin empty {wanted.queue or 'QUEUE'}`"
         pairs.append(("remaining", f"{number(delayed)} scheduled or retrying; {advice}"))
     document = {"status": STATUS_OF_STATE[wanted.state], "purged": changed.done}
     document |= {"cancelled": changed.cancelled} if changed.cancelled else {}
     document |= {"running": changed.running} if changed.running else {}
+    document |= {"kept": kept} if kept else {}
     result = Result(document, [KeyValues(pairs)])
     show(bulk.with_unreadable(result, changed.unreadable), options)
 

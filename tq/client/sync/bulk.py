@@ -20,6 +20,7 @@ from tq.client.filters import (
     TaskCount,
     task_filter,
     warn_of_absent,
+    warn_of_kept,
     warn_of_left_tasks,
     warn_of_unreadable,
 )
@@ -29,7 +30,7 @@ from tq.messages import AsOf, Changed, CountTasks, Purged, TaskCounts, TaskFilte
 from tq.messages.filters import with_filter, with_where
 from tq.model import ids
 from tq.model.parsing import Duration, Timestamp, duration_ms
-from tq.model.task import CANCELLED, DEAD_LETTER
+from tq.model.task import CANCELLED, COMPLETED, DEAD_LETTER
 
 STEP_TRIES_MAX = 3
 """How often one request of a bulk action is sent while its outcome is unknown."""
@@ -202,13 +203,14 @@ class BulkMethods:
     ) -> int:
         """Delete the tasks with this status that match every filter, and return the count.
 
-        Waiting tasks are cancelled first. After OutcomeUnknown, call this again.
+        Waiting tasks are cancelled first. A warning counts the matches that are kept, such as the members of
+        a workflow. After OutcomeUnknown, call this again.
 
         older_than: minimum time since the task's last update.
         """
         wanted = task_filter({"status": status, **filters})
-        request = messages.Purge(wanted.state, duration_ms(older_than, "older_than"))
-        return self._change(request, wanted, call_timeout)
+        wanted = wanted._replace(older_than_ms=duration_ms(older_than, "older_than"))
+        return self._change(messages.Purge(wanted.state), wanted, call_timeout)
 
     def _change(self, request: Change, wanted: TaskFilter, call_timeout: Duration | None) -> int:
         call = partial(self.call, call_timeout=call_timeout)
@@ -216,6 +218,8 @@ class BulkMethods:
             wanted = wanted._replace(as_of=find_moment(call))
         changed = change_in_steps(call, with_filter(request, wanted))
         warn_of_left_tasks(changed)
+        if isinstance(request, messages.Purge) and wanted.state >= COMPLETED:
+            warn_of_kept(count_kept(call, wanted))
         if wanted.argument and not (changed.done or changed.skipped or changed.cancelled):
             _check_argument_names(call, CountTasks(wanted))
         return changed.done
@@ -231,6 +235,14 @@ def _check_argument_names(call: Call, request: CountTasks) -> None:
     """Warn if a filter has matched nothing because no task has an argument of that name."""
     with suppress(TqError):  # the request has succeeded, and this is only advice
         warn_of_absent((count_in_steps(call, request)).absent_arguments)
+
+
+def count_kept(call: Call, wanted: TaskFilter) -> int:
+    """Return how many tasks still match a purge that has ended, or 0 if they cannot be counted."""
+    try:
+        return (count_in_steps(call, CountTasks(wanted))).total
+    except TqError:
+        return 0
 
 
 def find_moment(call: Call) -> AsOf | None:

@@ -360,6 +360,23 @@ async def test_a_bulk_action_waits_until_the_run_has_given_way(engine, worker, t
     assert (await done)[0] == 1
 
 
+async def test_a_purge_takes_the_warm_task_that_was_counted_and_leaves_the_others_warm(engine, worker, task):
+    held = await begin_wait(engine, task)
+    await engine.submit(spec(flow=FlowSpec(fair_key="other")))
+    other = await begin_wait(engine, *await worker.delivered(1))
+    engine.clock.advance(10)
+    counted = await engine.call(m.CountTasks())
+    engine.clock.advance(10)
+    wanted = m.TaskFilter(BLOCKED, as_of=counted.as_of._replace(seq=counted.as_of.seq - 1))
+
+    done = engine.begin(m.Purge(BLOCKED, where=wanted))
+    assert (await held).state == WAITING
+    await settle(engine, worker, task, cause=Cause.SNOOZED, delay_ms=0)
+
+    assert (await done).purged == 1
+    assert not other.done()
+
+
 @pytest.mark.parametrize("is_waiting", [True, False])
 @pytest.mark.parametrize("is_reported", [True, False])
 async def test_losing_the_worker_is_a_crash_unless_the_run_only_waits(

@@ -291,9 +291,6 @@ class Purger(Component):
             raise BadRequest("status: required, and must not be in_progress; cancel running tasks first")
         if wanted.state >= COMPLETED and wanted.has_only("older_than_ms"):
             return await self._purge_by_age(self._purge_scanner, wanted, request.limit, pause_s=0)
-        warm = [task_id for task_id, wait in self._scanner.warm.items() if wait.state == wanted.state]
-        if warm:
-            await awaited(lambda done: self._scanner.holds.after_suspending(warm, partial(done, None)))
         return await self._purge_matches(wanted, request.limit)
 
     async def _purge_matches(self, wanted: TaskFilter, limit: int) -> Purged:
@@ -307,6 +304,8 @@ class Purger(Component):
         roots = wanted._replace(top_level=wanted.top_level or wanted.state >= COMPLETED)
         found = await self._scanner.select(Query(roots, cursor=cursor, oldest_first=True), limit)
         task_ids = [task_id for _, task_id in found.rows]
+        if warm := [each for each in task_ids if each in self._scanner.warm]:
+            await awaited(lambda done: self._scanner.holds.after_suspending(warm, partial(done, None)))
         reply = await self._delete(wanted.state, task_ids)
         if found.next_cursor and not reply.more:
             self._cursors[wanted, limit] = self._now_ms(), found.next_cursor
