@@ -97,8 +97,12 @@ class _Copy:
     def compute_checksum(self) -> int:
         if not self.is_long:
             return checksum_of(self.contents)
-        items = shapes.contents_of(self.value, self.shape)
-        return checksum_of(list(islice(items.items() if self.shape is DICT else items, self.size)))
+        items = self.value
+        if type(items) not in (list, dict, set):
+            items = shapes.contents_of(items, self.shape)
+        if len(items) > self.size:  # the new items are saved by themselves
+            items = type(items)(islice(items.items() if self.shape is DICT else items, self.size))
+        return checksum_of(items)
 
     def is_running(self) -> bool:
         return any(each.is_running for each in self.holders)
