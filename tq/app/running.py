@@ -88,6 +88,7 @@ class RunningTask:
         "is_draining",
         "is_in_middleware",
         "log_lines",
+        "may_have_branches",
         "namespace",
         "origin",
         "reporter",
@@ -138,6 +139,8 @@ class RunningTask:
         self.log_lines: deque[str] | None = None
         self.unfinished_lines: dict[tuple[str, int], str] | None = None
         self.is_draining = self.has_progressed = self.is_batch = self.has_ended = False
+        self.may_have_branches = True
+        """False while the handler's event loop knows that the handler has created no asyncio task."""
         self.expects_dead_letter = False
         """Whether `is_out_of_retries` has returned True, on which the handler may have acted."""
 

@@ -544,3 +544,21 @@ async def test_an_attempt_that_never_suspends_is_freed_under_an_eager_task_facto
             await handle.aresult(timeout=DEADLINE_S)
 
         await until_freed(world.watched)
+
+
+@pytest.mark.parametrize("create", [asyncio.create_task, asyncio.ensure_future, asyncio.gather])
+async def test_a_step_in_a_branch_that_the_task_has_only_created_runs(world, create):
+    mailed = []
+
+    async def mail():
+        await tq.current().astep("mail", mailed.append, "sent")
+
+    @world.app.task(name="leaves")
+    async def leaves():
+        world.watched.append(create(mail()))
+
+    async with worker_of_broker(world.app, world._address):
+        await (await leaves.asend()).aresult(timeout=DEADLINE_S)
+
+    assert mailed == ["sent"]
+    world.watched.clear()

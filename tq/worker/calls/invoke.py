@@ -110,7 +110,7 @@ async def _run_async(app: App, definition: Definition, context: RunningTask, pay
             call = wrap_async(app._async_middleware, call, context)
         value = await call()
         result = _suspended(context) or result_from_value(definition, value)
-        if result.cause == DONE:
+        if context.may_have_branches and result.cause == DONE:
             await _let_branches_begin(context)
             result = _suspended(context) or result
         if (steps := _steps_of(context)) is not None:
