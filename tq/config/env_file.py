@@ -9,7 +9,7 @@ import re
 from collections.abc import Collection, Iterator, Mapping
 from typing import NamedTuple
 
-from tq.config.parser import read_text
+from tq.config.collected import read_text
 from tq.config.problems import ConfigProblems, Place, problem_at
 from tq.config.values import TEXT_CHARS_MAX, InvalidSetting, expand_variables
 from tq.installation import install_extra

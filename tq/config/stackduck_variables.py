@@ -7,9 +7,9 @@ sets both store URLs takes nothing from here: it may run beside a StackDuck serv
 from collections.abc import Mapping
 from urllib.parse import urlsplit
 
+from tq.config.collected import Collected, Path
 from tq.config.env_file import Variable, read_env_file
 from tq.config.models import ApiSection, BrokerConfig, BrokerSection
-from tq.config.parser import Collected, Path
 from tq.config.problems import ConfigProblems, Place, problem_at
 from tq.config.settings import settings_of
 from tq.config.values import ADDRESS, PORT, InvalidSetting, is_service_link

@@ -8,8 +8,9 @@ from hypothesis import strategies as st
 
 from tests.support.logged import logged
 from tq.config import ConfigProblems, Problem, load_broker, load_worker
+from tq.config.collected import FILE_BYTES_MAX
 from tq.config.models import File
-from tq.config.parser import ALIASES_MAX, DEPTH_MAX, FILE_BYTES_MAX, SettingsReader, parse_document
+from tq.config.parser import ALIASES_MAX, DEPTH_MAX, SettingsReader, parse_document
 
 HASH = "$2b$12$" + "a" * 53
 
