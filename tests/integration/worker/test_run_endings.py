@@ -547,18 +547,18 @@ async def test_an_attempt_that_never_suspends_is_freed_under_an_eager_task_facto
 
 
 @pytest.mark.parametrize("create", [asyncio.create_task, asyncio.ensure_future, asyncio.gather])
-async def test_a_step_in_a_branch_that_the_task_has_only_created_runs(world, create):
-    mailed = []
-
+async def test_a_task_completes_only_after_the_step_of_a_branch_that_it_has_only_created(world, create):
     async def mail():
-        await tq.current().astep("mail", mailed.append, "sent")
+        await tq.current().astep("mail", asyncio.sleep, 0.05)
 
     @world.app.task(name="leaves")
     async def leaves():
         world.watched.append(create(mail()))
 
     async with worker_of_broker(world.app, world._address):
-        await (await leaves.asend()).aresult(timeout=DEADLINE_S)
+        handle = await leaves.asend()
+        await handle.aresult(timeout=DEADLINE_S)
+        steps = await world.app.async_client.list_steps(handle.id)
 
-    assert mailed == ["sent"]
+    assert [each.name for each in steps] == ["mail"]
     world.watched.clear()
