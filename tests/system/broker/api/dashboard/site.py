@@ -50,6 +50,15 @@ class Site:
     def status(self, task_id: str) -> str:
         return str(self.client.get_task(task_id).status)
 
+    def dead_letter_groups(self, *texts: str) -> list[Any]:
+        """Return the groups once each text is in one's error. The broker caches them for a moment."""
+
+        def find() -> list[Any] | None:
+            groups: list[Any] = self.call("GET", "/dead-letters")["groups"]
+            return groups if all(any(text in one["error"] for one in groups) for text in texts) else None
+
+        return wait_until(find, what=f"no groups have {texts}")
+
     def wait_for_status(self, status: str, *task_ids: str) -> None:
         """Return once all these tasks have this status."""
         for task_id in task_ids:

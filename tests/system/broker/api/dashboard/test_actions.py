@@ -133,8 +133,8 @@ def test_a_group_of_dead_letters_is_retried_with_more_retries_and_only_it(tab: T
     mine = [site.client.submit_task("fail", f"mine {n}".encode(), max_retries=0) for n in range(3)]
     other = site.client.submit_task("fail", b"theirs", max_retries=0)
     site.wait_for_status("dead_letter", *mine, other)
+    groups = site.dead_letter_groups("mine")
     tab.open("/dlq", "dlq")
-    groups = site.call("GET", "/dead-letters")["groups"]
     (group,) = [one["fingerprint"] for one in groups if "mine" in one["error"]]
 
     tab.row("groups", group).locator("[data-test=retry]").click()
@@ -173,7 +173,7 @@ def test_a_group_of_dead_letters_is_deleted_and_one_of_another_is_retried_alone(
     gone = [site.client.submit_task("fail", f"gone {n}".encode(), max_retries=0) for n in range(2)]
     kept = [site.client.submit_task("fail", f"kept {n}".encode(), max_retries=0) for n in range(2)]
     site.wait_for_status("dead_letter", *gone, *kept)
-    groups = site.call("GET", "/dead-letters")["groups"]
+    groups = site.dead_letter_groups("gone", "kept")
     of = {word: one["fingerprint"] for one in groups for word in ("gone", "kept") if word in one["error"]}
     tab.open(f"/dlq?group={of['kept']}", "dlq")
 
@@ -196,7 +196,7 @@ def test_a_group_of_dead_letters_is_deleted_and_one_of_another_is_retried_alone(
 def test_one_dead_letter_is_deleted_from_its_group(tab: Tab, site: Site) -> None:
     task_id = site.client.submit_task("fail", b"to be deleted", max_retries=0)
     site.wait_for_status("dead_letter", task_id)
-    groups = site.call("GET", "/dead-letters")["groups"]
+    groups = site.dead_letter_groups("to be deleted")
     (group,) = [one["fingerprint"] for one in groups if "to be deleted" in one["error"]]
     tab.open(f"/dlq?group={group}", "dlq")
 

@@ -302,9 +302,10 @@ def test_dead_letters_are_grouped_by_error(tab: Tab, site: Site) -> None:
     ]
     site.wait_for_status("dead_letter", *ids)
 
+    groups = site.dead_letter_groups("is away")
+
     tab.open("/dlq", "dlq")
 
-    groups = site.call("GET", "/dead-letters")["groups"]
     (group,) = [one for one in groups if "is away" in one["error"]]
     assert group["count"] == 3
     row = tab.row("groups", group["fingerprint"])

@@ -2,6 +2,7 @@
 
 from typing import Any
 from uuid import UUID
+from zlib import crc32
 
 import httpx
 import schemathesis
@@ -48,6 +49,7 @@ def before_call(context: object, case: Any, kwargs: object) -> None:
             del task["dependencies"]
         if isinstance(task, dict):
             _separate_limits(task.get("concurrency_limits"))
+            _separate_unique_key(task)
             _separate_limits(task.get("rates"))
 
 
@@ -102,3 +104,10 @@ def _is_well_formed(dependencies: object) -> bool:
         return len({UUID(each) for each in dependencies}) == len(dependencies)
     except ValueError, TypeError, AttributeError:
         return False
+
+
+def _separate_unique_key(task: dict[str, Any]) -> None:
+    """A key that a task of another type holds is refused, so a valid one gets its type."""
+    key = task.get("unique_key")
+    if isinstance(key, str) and 0 < len(key) <= 50 and key.isprintable():
+        task["unique_key"] = f"{key}/{crc32(ascii(task.get('task_type')).encode())}"

@@ -128,6 +128,9 @@ def test_api_conforms_to_its_openapi_schema(tmp_path: Path) -> None:
         "[[operations]]\n"
         'include-path-regex = "^/api/v1/(count|queues/.*/pause|tasks/purge|tasks/bulk/.*|limits/.*/.*)$"\n'
         'checks.positive_data_acceptance.expected-statuses = ["2xx", 400, 404, 409]\n'
+        # Nor that only a profile of memory may lack a task type.
+        '[[operations]]\ninclude-name = "GET /api/v1/profile"\n'
+        'checks.positive_data_acceptance.expected-statuses = ["2xx", 400, 409]\n'
         # Nor that chains and groups emit nothing. The stream of a task that no worker runs never ends.
         '[[operations]]\ninclude-name = "GET /api/v1/tasks/{task_id}/emitted"\n'
         'checks.positive_data_acceptance.expected-statuses = ["2xx", 400, 404]\n'
