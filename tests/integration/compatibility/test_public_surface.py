@@ -33,7 +33,7 @@ def test_no_documented_name_has_disappeared(part):
 
 
 def test_each_removal_has_an_upgrade_step():
-    steps = (ROOT / "CHANGELOG.md").read_text().partition("### Upgrade steps")[2].partition("\n### ")[0]
+    steps = (ROOT / "CHANGELOG.md").read_text().partition("### Upgrade steps")[2].partition("### Changed")[0]
 
     assert [name for name in REMOVED.values() if f"`{name}`" not in steps] == []
 
