@@ -100,6 +100,9 @@ class Broker:
         """Stands in for the proposer."""
         on_reply(self.apply(command))
 
+    def end_lingering(self):
+        """No command lingers here."""
+
     def handle(self, request):
         """Return the reply or the error."""
         if _is_hold(request):

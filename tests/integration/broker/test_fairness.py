@@ -257,6 +257,7 @@ async def status_of_any(readers, wanted):
 @floods("REST connections", connections_max=PORT_MAX, patches={"api.rest.server.EVICTABLE_MS": NEVER_MS})
 async def rest_connections(broker, monkeypatch):
     long_polls = operations(lambda op: op.long_poll and op.permission is not Permission.WORK_TASKS)
+    long_polls = [each for each in long_polls if each is not m.GetProfile]  # PROFILES_MAX bounds these
     for request_type, quota in [(each, 5) for each in long_polls] + [(each, 0) for each in http_waits("")]:
         await broker.renew_loud(max_connections=quota)
         request = http_waits(to_text(broker.state.waiting))[request_type]
@@ -474,4 +475,4 @@ async def test_a_served_queue_has_metrics_without_any_task(tmp_path, monkeypatch
 
         page = (await http.get("/ns/quiet/metrics")).text
 
-    assert len(re.findall(r'^tq_\w+\{[^}]*queue="idle"[^}]*\} 0.0$', page, re.MULTILINE)) == 3
+    assert len(re.findall(r'^tq_\w+\{[^}]*queue="idle"[^}]*\} 0.0$', page, re.MULTILINE)) == 4
