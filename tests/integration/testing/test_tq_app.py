@@ -9,6 +9,7 @@ import pytest
 
 from tests.support.waiting import wait_until
 from tq import App, Client, Retry, TaskFailed, current, group
+from tq.app.sending.connection import AppConnection
 from tq.model.parsing import from_epoch_ms
 from tq.testing.app_under_test import AppUnderTest, Sent
 from tq.testing.memory_broker import MemoryBroker
@@ -165,7 +166,7 @@ def test_tasks_are_listed_in_order_across_pages(
 
 
 def test_app_class_is_restored_after_the_test(request: pytest.FixtureRequest) -> None:
-    assert "clock" not in vars(App)
+    assert "clock" not in vars(AppConnection)
     assert isinstance(App.client.fget.__doc__, str), "the property of the class itself"
 
 
