@@ -15,7 +15,7 @@ from tq.app.running import RUNNING, RunningTask
 from tq.app.schedules import AppSchedules, declared_spec
 from tq.app.sending.connection import AppConnection
 from tq.app.sending.handle import Handle
-from tq.app.steps.runner import outside_steps
+from tq.app.steps.enclosing import outside_steps
 from tq.app.tasks.definition import FALLBACK_NAME, Definition, Registry
 from tq.app.tasks.function import TaskFunction
 from tq.app.tasks.workflows import Workflow
