@@ -256,3 +256,13 @@ def test_a_manual_retry_does_not_ship_a_refunded_order(tq_app, deploys, effects,
     handle.retry(from_step="charge")
     tq_app.finish(handle)
     assert effects[3:] == ["charge", "ship"]
+
+
+def test_a_snooze_that_gather_returns_and_the_task_ignores_is_reported(tq_app, deploys, effects, warnings):
+    async def order(ctx):
+        pages = [ctx.astep("bad", effects.failing, 1, Snooze(60)), ctx.astep("good", int, 2)]
+        results = await asyncio.gather(*pages, return_exceptions=True)
+        return [each for each in results if isinstance(each, int)]
+
+    assert tq_app.finish(deploys.start(order)) == [2]
+    assert "raised Snooze in a branch" in warnings("outcome_caught")[0]

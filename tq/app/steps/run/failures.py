@@ -161,6 +161,12 @@ class Failures:
                     f"{failure.key} raised {name}, and the task caught it and went on, so it has no effect;"
                     f" put `except {name}: raise` before `except Exception`",
                 )
+            elif isinstance(outcome, Snooze) and failure.raised.has_ended_its_branch():
+                self._replay.warn(
+                    "outcome_caught",
+                    f"{failure.key} raised Snooze in a branch, and the task went on, so it has no effect;"
+                    " after gather(return_exceptions=True), raise a result that is a tq.Snooze",
+                )
 
     def note_returned(self, key: Key) -> None:
         self._forget_inside(key)
