@@ -52,7 +52,7 @@ def test_debounce_runs_once_with_the_latest_arguments(app, tq_app):
 
     async def send_again():
         handle = await reindex.asend(1, 2)
-        await tq_app.async_client_of(app).close()
+        await app.async_client.close()
         return handle
 
     second = asyncio.run(send_again())

@@ -151,4 +151,4 @@ def test_every_event_has_rows_and_the_page_has_a_place_for_them():
     page = replace_generated(report.PAGE.read_text(), report.BEGIN, report.settings_table())
 
     assert tuple(report.ROWS) == EVENTS
-    assert page.index("`confirm_publish = True`") < page.index("### Events and counts")
+    assert page.index("`confirm_publish = True`") < page.index("## Speed of durable functions")

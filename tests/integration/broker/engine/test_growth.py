@@ -7,6 +7,7 @@ from benchmarks.growth.comparison import GROWTH_MAX, compare
 from benchmarks.growth.dimensions import DIMENSION_CASES
 from benchmarks.growth.meter import ExecutedLines
 from benchmarks.growth.state import Sizes
+from tests.support.garbage import collector_disabled
 
 USUAL = Sizes(
     tasks=100,
@@ -76,7 +77,8 @@ def test_no_operation_does_twice_the_work_in_a_state_ten_times_as_large(tmp_path
         monkeypatch.setattr(name, SLICE)
     monkeypatch.setattr("tq.broker.metrics.exporter.SLICE_NAMESPACES", 2)
 
-    results = compare(tmp_path, ExecutedLines(), USUAL, batch=BATCH, rounds=1)
+    with collector_disabled():  # the finalizers of other tests' garbage would count as an operation's lines
+        results = compare(tmp_path, ExecutedLines(), USUAL, batch=BATCH, rounds=1)
 
     grown = [
         f"{one.name}: {one.usual} grew to {one.large}"
