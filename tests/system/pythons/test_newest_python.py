@@ -18,8 +18,8 @@ pytestmark = pytest.mark.timeout(900)  # they may have to download an interprete
 NEWEST = ".".join(map(str, NEWEST_TESTED_PYTHON))
 LIBRARIES = (
     *("pytest-timeout", "pytest-xdist", "hypothesis", "coverage", "trustme", "freezegun", "structlog"),
-    *("attrs", "fastapi", "flask", "gevent", "httpx", "multidict", "numpy", "requests", "sqlmodel"),
-    *("opentelemetry-sdk", "sentry-sdk", "asyncpg", "psycopg[binary]", "redis"),
+    *("attrs", "fastapi", "flask", "gevent", "httpx", "httpx2", "multidict", "numpy", "requests"),
+    *("sqlmodel", "opentelemetry-sdk", "sentry-sdk", "asyncpg", "psycopg[binary]", "redis"),
 )
 QUICK = (
     *("tests/system/pythons/newest_language.py", "tests/unit/app", "tests/unit/worker", "tests/unit/client"),
