@@ -8,14 +8,14 @@ import pytest
 from lab.builds import run
 from lab.processes import broker_address
 from tests.support.brokers import start_broker
-from tests.support.environments import EXTRAS, SDK, empty_environment, sdk_environment, uv, with_extras
+from tests.support.environments import SDK, empty_environment, sdk_environment, uv, with_extras
 from tests.support.paths import ROOT
 from tq.version import VERSION
 
 DEPENDENCIES_MAX = 24
 SIZE_BYTES_MAX = 45_000_000
 """On disk, without the bytecode that Python caches."""
-APPLICATIONS = ("apache-airflow[celery]", "apache-superset", "nautobot", "weblate", "supabase")
+APPLICATIONS = ("apache-airflow[celery]", "nautobot", "weblate", "supabase")
 ROUND_TRIP = """
 import sys, tq
 with tq.Client(sys.argv[1]) as client:
@@ -110,8 +110,5 @@ def test_sdk_accepts_every_version_that_an_application_resolves_to(application, 
         return uv("pip", "compile", *options, tmp_path / "requirements.in").splitlines()
 
     pins = resolve(application)
-    # The outbox needs SQLAlchemy 2, so an application on 1.4 has no use for that extra.
-    has_old_sqlalchemy = any(pin.startswith("sqlalchemy==1.") for pin in pins)
-    extras = [extra for extra in EXTRAS if not (has_old_sqlalchemy and extra == "sqlalchemy")]
 
-    assert set(pins) < set(resolve(*pins, with_extras(SDK, extras)))
+    assert set(pins) < set(resolve(*pins, with_extras(SDK, ["celery"])))

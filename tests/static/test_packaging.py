@@ -48,6 +48,7 @@ def test_the_broker_needs_the_python_of_development_and_the_sdk_takes_later_ones
 def test_each_floor_is_the_minor_version_that_the_tests_use():
     lines = (ROOT / "constraints.txt").read_text().splitlines()[1:]
     pins = defaultdict(list, celery=[Version("5.6")])  # for Airflow
+    pins["prometheus-client"].append(Version("0.26"))  # for Nautobot
     for pin in map(Requirement, lines):
         pins[canonicalize_name(pin.name)] += [Version(each.version) for each in pin.specifier]
     floors = {

@@ -29,7 +29,9 @@ class BulkApi(BaseHTTPRequestHandler):
 
 @pytest.fixture(scope="module")
 def environment(tmp_path_factory):
-    packages = ("invenio-queues", "invenio-indexer[opensearch2]")
+    overrides = tmp_path_factory.mktemp("overrides") / "overrides.txt"
+    overrides.write_text("celery>=5.6")  # invenio-celery asks for 5.4
+    packages = ("--overrides", overrides, "invenio-queues", "invenio-indexer[opensearch2]")
     return sdk_environment(tmp_path_factory.mktemp("invenio"), *packages, extras=["celery"])
 
 
