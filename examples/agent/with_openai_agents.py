@@ -129,9 +129,9 @@ def _durable_tool(run: str, original: FunctionTool) -> FunctionTool:
     # A replay must get the same answers, although the tool may have changed what they depend on.
     if callable(is_enabled := tool.is_enabled):
         tool.is_enabled = lambda *args: tq.current().astep(f"{step} is enabled", is_enabled, *args)
-    needs = tool.needs_approval
 
     async def needs_approval(*args: Any) -> Any:
+        needs = original.needs_approval  # read in the step, because a replay compares what a step captures
         answer = needs(*args) if callable(needs) else needs
         return await answer if isawaitable(answer) else answer
 

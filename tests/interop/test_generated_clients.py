@@ -81,6 +81,7 @@ def test_python_client_parses_every_read_that_needs_no_argument(generated, clien
             statuses[read["operationId"]] = module.sync_detailed(client=client).status_code
 
     assert statuses.pop("get_cluster") in (200, 501)
+    assert statuses.pop("get_profile") == 400, "it needs either a task type or memory=true"
     assert "list_tasks" in statuses
     assert statuses == dict.fromkeys(statuses, 200)
 

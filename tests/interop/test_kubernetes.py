@@ -196,14 +196,15 @@ def test_a_cluster_with_a_broker_down_scales_to_zero_once_that_pod_is_deleted(sh
 
 
 def test_workers_are_admitted_and_stay_until_their_replacement_is_ready(shop):
-    (old,) = shop.plane.wait_until(lambda: shop.pods("worker"), "a worker")
-    shop.report(old, ready=True)
+    shop.plane.wait_until(lambda: len(shop.pods("worker")) == 2, "two workers")
+    old = set(shop.pods("worker"))
+    shop.report(*old, ready=True)
     shop.kubectl("rollout", "status", "deployment/tq-worker", "--timeout=120s")
     shop.kubectl("set", "env", "deployment/tq-worker", "TQ_QUEUES=mail")
-    (new,) = shop.plane.wait_until(lambda: shop.pods("worker").keys() - {old}, "a new worker")
-    assert shop.pods("worker").keys() == {old, new}
+    (new,) = shop.plane.wait_until(lambda: shop.pods("worker").keys() - old, "a new worker")
+    assert shop.pods("worker").keys() == {*old, new}
     shop.report(new, ready=True)
-    shop.plane.wait_until(lambda: shop.pods("worker").keys() == {new}, "the old worker to go")
+    shop.plane.wait_until(lambda: len(old & shop.pods("worker").keys()) == 1, "an old worker to go")
 
 
 def test_the_namespace_rejects_a_pod_that_is_not_restricted(plane):
