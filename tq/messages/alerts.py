@@ -7,6 +7,10 @@ from typing import NamedTuple
 from tq.model.bounds import LongText
 
 SUBJECT_CHARS_MAX = 200
+OLD_VERSION = "the cluster version is"
+"""How the problem of each node that holds the cluster version back begins."""
+_FIGURE = r"(?<![\w.-])(?!\d+(\.\d+){3})\d[\d,.]*"
+"""Matches a number that is no part of a name or of an IP address, either of which may identify a node."""
 
 
 class Alert(NamedTuple):
@@ -24,8 +28,13 @@ class Alert(NamedTuple):
 
 
 def subject_of_problem(problem: str) -> str:
-    """Return a health problem's text without its figures, which change, so that it can be recognized."""
-    return re.sub(r"(?<![\w-])\d[\d,.]*", "N", " ".join(problem.split()))[:SUBJECT_CHARS_MAX]
+    """Return a health problem's text without its figures, which change, so that it can be recognized.
+
+    An upgrade has one subject, because the nodes that it waits for change too.
+    """
+    if problem.startswith(OLD_VERSION):
+        return OLD_VERSION
+    return re.sub(_FIGURE, "N", " ".join(problem.split()))[:SUBJECT_CHARS_MAX]
 
 
 def repeats_problem(alert: Alert, problems: Iterable[str]) -> bool:

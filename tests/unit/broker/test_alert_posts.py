@@ -177,3 +177,38 @@ def test_the_reports_of_the_nodes_are_merged_whatever_their_figures():
         ("warn", "node-3 is 1,200 s late"),
         ("page", "n2: the disk is full"),
     ]
+
+
+def posts_of_problems(problems_at, seconds):
+    def alerts_at(second):
+        return merge_reports({"leader": HEALTHY._replace(problems=problems_at(second))})
+
+    return posts(alerts_at, seconds)
+
+
+@pytest.mark.parametrize("node", ["node-{}", "10.0.0.{}"])
+def test_a_rolling_restart_posts_nothing_and_each_lost_node_is_posted(node):
+    def unreachable(*numbers):
+        return tuple(f"{node.format(each)} is unreachable, and 4 of 5 voters are up" for each in numbers)
+
+    assert posts_of_problems(lambda second: unreachable(second // 30) * (second < 150), 600) == []
+    assert posts_of_problems(lambda second: unreachable(*(1, 2)[: 1 + (second >= 300)]), 600) == [
+        (60, False),
+        (360, False),
+    ]
+
+
+def test_an_upgrade_is_one_alert_whichever_nodes_hold_the_cluster_version_back():
+    obstacles = ("runs an older release", "has max_cluster_version set to 8")
+
+    def problems_at(second):
+        upgraded = second // 300
+        found = (f"the cluster version is 8, not 9: n{n} {obstacles[n < upgraded]}" for n in range(3))
+        return tuple(found) * (second <= 1_200)
+
+    assert posts_of_problems(problems_at, 3_600) == [(60, False), (1_260, True)]
+    restarting = HEALTHY._replace(problems=problems_at(0)).degraded("n1 is unreachable")
+    assert {each.subject: each.severity for each in merge_reports({"n0": restarting})} == {
+        "the cluster version is": "warn",
+        "n1 is unreachable": "page",
+    }

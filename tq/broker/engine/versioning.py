@@ -16,6 +16,7 @@ from tq.broker.machine.state import MachineState
 from tq.broker.machine.versions import SUPPORTED_VERSION
 from tq.errors import TqError
 from tq.messages import Reply
+from tq.messages.alerts import OLD_VERSION
 from tq.telemetry.logs import get_logger
 
 DIGEST_INTERVAL_MS = 1_000
@@ -87,9 +88,7 @@ class VersionManager(Component):
     def problems(self) -> tuple[str, ...]:
         """For health reports: why the features of this release are not all available."""
         obstacles = self.find_obstacles(self.supported) if self.current < self.supported else []
-        return tuple(
-            f"the cluster version is {self.current}, not {self.supported}: {each}" for each in obstacles
-        )
+        return tuple(f"{OLD_VERSION} {self.current}, not {self.supported}: {each}" for each in obstacles)
 
     def raise_to(self, version: int) -> None:
         """Propose raising the cluster version to FLOOR_VERSION, or to one that every member allows.

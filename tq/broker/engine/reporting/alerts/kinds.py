@@ -4,7 +4,7 @@ from collections.abc import Iterable
 from itertools import groupby
 from typing import NamedTuple
 
-from tq.messages.alerts import SUBJECT_CHARS_MAX, Alert, subject_of_problem
+from tq.messages.alerts import OLD_VERSION, SUBJECT_CHARS_MAX, Alert, subject_of_problem
 
 SECOND_MS = 1_000
 MINUTE_MS = 60 * SECOND_MS
@@ -77,7 +77,8 @@ def alert(name: str, text: str, subject: str = "") -> Alert:
 def problem_alert(problem: str, *, is_degraded: bool) -> Alert:
     """Build the alert for a problem of a health report."""
     found = alert("problem", problem, subject_of_problem(problem))
-    return found if is_degraded else found._replace(severity=WARN)
+    is_urgent = is_degraded and found.subject != OLD_VERSION  # each restart of an upgrade degrades the health
+    return found if is_urgent else found._replace(severity=WARN)
 
 
 def in_order(alerts: Iterable[Alert]) -> tuple[Alert, ...]:
