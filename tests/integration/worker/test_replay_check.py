@@ -212,6 +212,17 @@ def test_the_tasks_of_a_fallback_are_checked(tq_app):
     assert check(app).lines()[0] == "shop.order: 1 of 1 would be parked"
 
 
+def test_a_fallback_is_checked_on_the_tasks_of_the_queues_that_its_worker_serves(tq_app):
+    for queue in ("default", "other"):
+        loader(tq_app, 4, f"in {queue}", queue=queue)[1].send()
+    tq_app.drain()
+    app = App(tq_app.address)
+    app.fallback(lambda payload: None)
+
+    assert check(app, queues=("celery",)).mismatches == 0
+    assert check(app, queues=("other",)).lines()[0] == "in other: 1 of 1 would be parked"
+
+
 def test_a_type_with_saved_steps_that_the_code_lacks_gets_a_warning_and_is_not_saved(tq_app, tmp_path):
     app, load = loader(tq_app, 4)
     load.send()

@@ -78,13 +78,14 @@ def test_the_check_finds_what_is_parked_and_a_healthy_task_ends_on_either_releas
             wait_until(lambda: {each.status() for each in (healthy, *faulty)} == {"blocked"})
             wait_until(lambda: {"0 mailed", "welcome mailed"} <= set(effects()))
 
-        check = subprocess.run(
-            (*new, *arguments, "--check-replay"),
-            cwd=tmp_path,
-            capture_output=True,
-            text=True,
-            timeout=DEADLINE_S,
-        )
+        def check_replay(*arguments):
+            command = (*new, *arguments, "--check-replay")
+            return subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=DEADLINE_S)
+
+        (tmp_path / "mail.py").write_text(f"import celery\napp = celery.Celery(broker='tq://{address}')")
+        check = check_replay("mail:app")  # its worker does not serve the queue of these tasks
+        assert check.returncode == 0, check.stdout + check.stderr
+        check = check_replay(*arguments)
         assert check.returncode == 1 and "healthy: 1 fit" in check.stdout, check.stdout + check.stderr
         assert all(f"{name}: 1 of 1 would be parked" in check.stdout for name in FAULTY)
 

@@ -26,10 +26,12 @@ class CheckOptions(NamedTuple):
     """The options of `--check-replay`.
 
     source: a file or directory of histories, or None for the broker. save: where to save the broker's.
+    queues: those that the worker would serve, if they are not the App's own.
     """
 
     source: Path | None = None
     save: Path | None = None
+    queues: tuple[str, ...] = ()
 
 
 async def check_replay(app: App, options: CheckOptions) -> Report:
@@ -43,27 +45,29 @@ async def check_replay(app: App, options: CheckOptions) -> Report:
             for history in histories.load_all(options.source):
                 await checker.start(history)
         else:
-            await _check_broker(app, checker, options.save)
+            await _check_broker(app, checker, options)
         await checker.finish()
     return checker.report
 
 
-async def _check_broker(app: App, checker: _Checker, save: Path | None) -> None:
+async def _check_broker(app: App, checker: _Checker, options: CheckOptions) -> None:
     if not (registry := app.registry()):
         raise BadRequest("the app has no tasks; is the module that defines them imported?")
 
     async def check(found: AsyncIterator[History]) -> None:
         async for history in found:
-            if save is not None:
-                histories.save(history, save)
+            if options.save is not None:
+                histories.save(history, options.save)
             await checker.start(history)
 
     # The App's own client would decrypt the errors of steps, which must be saved as they are stored.
     async with AsyncClient(**app.dialing()) as client:
         for task_type in (name for name, each in registry.items() if not each.is_fallback):
             await check(histories.read_all(client, task_type))
+        # A fallback gets only the tasks of the worker's queues. Those of other queues belong to other Apps.
+        queues = options.queues if options.queues and FALLBACK_NAME in registry else registry.queues
         try:
-            others = [each async for each in histories.find_unlisted_types(client, registry)]
+            others = [each async for each in histories.find_unlisted_types(client, registry, queues)]
         except PermissionDenied:  # the key may be limited to some queues
             if FALLBACK_NAME in registry:
                 raise

@@ -76,11 +76,13 @@ async def _read(client: AsyncClient, task_id: bytes) -> History | None:
     )
 
 
-async def find_unlisted_types(client: AsyncClient, registry: Registry) -> AsyncIterator[tuple[str, str]]:
-    """Yield each task type in the App's queues that the App does not have by name, with its queue."""
+async def find_unlisted_types(
+    client: AsyncClient, registry: Registry, queues: tuple[str, ...]
+) -> AsyncIterator[tuple[str, str]]:
+    """Yield each task type in these queues that the App does not have by name, with its queue."""
     async for view in _queues(client):
         queue = view.stats.queue
-        for each in view.task_types if queue in registry.queues else ():
+        for each in view.task_types if queue in queues else ():
             if each.task_type not in registry:
                 yield each.task_type, queue
 
