@@ -30,7 +30,12 @@ def named_id(queue: str, name: str) -> bytes:
 
 @asynccontextmanager
 async def serving(
-    data_dir: Path, clock: ManualClock, *, rest: bool = False, backup: Path | None = None
+    data_dir: Path,
+    clock: ManualClock,
+    *,
+    rest: bool = False,
+    backup: Path | None = None,
+    webhook_url: str = "",
 ) -> AsyncIterator[dict[str, str]]:
     """Run a broker and yield its addresses. backup: the directory of its continuous backup."""
     ports = {"port": 0, "rest-port": 0 if rest else "null", "grpc-port": "null"}
@@ -40,6 +45,8 @@ async def serving(
     if backup is not None:
         section = replace(config.backup, directory=backup.absolute().as_uri(), log_interval_seconds=0.5)
         config = replace(config, backup=section)
+    if webhook_url:
+        config = replace(config, alerts=replace(config.alerts, webhook_url=webhook_url))
     node = Node(config, clock, Fatal(), tls=None)
     addresses = await node.start()
     try:
@@ -128,7 +135,7 @@ async def _read_namespace(client: AsyncClient) -> dict[str, set[str]]:
     contents.update(
         {f"queue/{queue.queue}": _facts("", queue._replace(unserved=())) for queue in stats.queues}
     )
-    contents["totals"] = _facts("", stats._replace(queues=(), worker_count=0))
+    contents["totals"] = _facts("", stats._replace(queues=(), worker_count=0, held_workers=(), alerts=()))
     limits = await client.limits()
     for item in (await client.call(messages.KvGet(KV_KEYS))).items:
         contents[f"kv/{item.key}/{item.field}"] = _facts("", item)

@@ -1,17 +1,19 @@
 """Writes every kind of state that this tree can store. `record` runs it before a release."""
 
 import asyncio
+import itertools
 import shutil
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack, ExitStack, suppress
-from functools import cache, partial
+from functools import partial
 from pathlib import Path
-from typing import Any, get_type_hints
+from typing import Any
 from unittest.mock import patch
 
 from msgpack import packb
 
 from tests.integration.compatibility import frameworks, recordings
+from tests.integration.compatibility.alerts import ALERTS, write_alerts
 from tests.integration.compatibility.application import Shop
 from tests.integration.compatibility.auction import OBJECTS, Auction
 from tests.integration.compatibility.broker import (
@@ -27,29 +29,41 @@ from tests.integration.compatibility.courier import Courier
 from tests.integration.compatibility.generations import GENERATIONS, SharedBackup
 from tests.integration.compatibility.hotel import Hotel
 from tests.integration.compatibility.ledger import DATABASE, Ledger
+from tests.integration.compatibility.log_commands import noting_commands, unused_additions
 from tests.integration.compatibility.rental import HISTORIES, Rental
-from tests.integration.compatibility.stopped_calls import CALLS, write_calls
+from tests.integration.compatibility.stopped_calls import CALLS, Worker, step, write_calls
 from tests.integration.compatibility.travel import Travel
+from tests.integration.compatibility.workshop import Workshop
 from tests.support.waiting import async_wait_until
 from tq import AsyncClient, Cause, OutcomeUnknown, RetryPolicy, State, messages
 from tq.broker.engine.reporting.history.recorder import SAVE_SECONDS
 from tq.broker.machine.commands import COMMAND_CODES
-from tq.broker.machine.machine import Machine
+from tq.broker.machine.outliers.rule import FAILURES_MIN
 from tq.clock import ManualClock
 from tq.messages.declared import DeclaredOptions
 from tq.messages.requests import QueueOrder
-from tq.messages.workflows import SIGNAL
-from tq.model.bounds import Since, marker_of
+from tq.messages.workflows import CALL, GROUP, SIGNAL
 from tq.model.parameters import Parameters
-from tq.model.task import OMITS_ALL, BreakerSpec, ConcurrencySpec, EndedTask, FlowSpec, RateSpec, TaskSpec
+from tq.model.task import (
+    OMITS_ALL,
+    OMITS_QUEUE,
+    BreakerSpec,
+    ConcurrencySpec,
+    EndedTask,
+    FlowSpec,
+    RateSpec,
+    TaskSpec,
+)
 from tq.version import CLUSTER_VERSION, VERSION
+from tq.workflows.tree import Call, Composite, plan
 
 CONTINUOUS = "continuous"
 DIRECTORIES = (
     *("stopped", "crashed", "backup", "interrupted", "application"),
-    *(CONTINUOUS, GENERATIONS, HISTORIES, OBJECTS, DATABASE, CALLS),
+    *(CONTINUOUS, GENERATIONS, HISTORIES, OBJECTS, DATABASE, CALLS, ALERTS),
 )
-MINUTE_MS, HOUR_MS = 60_000, 3_600_000
+MINUTE_MS, HOUR_MS, DAY_MS = 60_000, 3_600_000, 86_400_000
+WORKER_ERROR = "OSError: the disk is full"
 BACKLOG = 2_500
 """More dependents and members than two log entries handle."""
 LOWERED_THRESHOLDS = {
@@ -129,6 +143,7 @@ async def write_flow_control(client: AsyncClient, name: str) -> None:
     await client.call(
         messages.Register(task_id("weighted"), queue, (queue,), ("limited",), 2, queue_weights=((queue, 3),))
     )
+    await client.call(messages.SetCapacity(2, type_limits=(("limited", 9),)))
     await client.call(messages.Prefetch(1))
     await client.set_limit(queue=f"{name}-capped", concurrency=9)
     await client.set_limit(task_type=f"{name}-capped", rate="5/m")
@@ -138,7 +153,8 @@ async def write_flow_control(client: AsyncClient, name: str) -> None:
 async def write_declared_options(client: AsyncClient, name: str) -> None:
     """Leave a type's options, a task that was sent before them, and a session with an order of queues."""
     queue, task_id = f"{name}-options", partial(named_id, name)
-    early = TaskSpec(task_id("undeclared"), f"{name}-declared", queue=f"{name}-early", omitted=OMITS_ALL)
+    payload, omitted = packb([["early"], {}]), OMITS_ALL & ~OMITS_QUEUE
+    early = TaskSpec(task_id("undeclared"), f"{name}-declared", payload, f"{name}-early", omitted=omitted)
     await client.call(
         messages.Submit((early, TaskSpec(task_id("brief"), "run", queue=queue, result_ttl_ms=1_000)))
     )
@@ -174,6 +190,84 @@ async def write_declared_options(client: AsyncClient, name: str) -> None:
     await client.call(
         messages.Settle((messages.SettleItem(task.task_id, task.token),))
     )  # retention deletes it
+
+
+async def write_late_options(client: AsyncClient, name: str) -> None:
+    """Leave a task and a schedule that got their options late, and a task that still awaits its own."""
+    queue, task_id = f"{name}-late", partial(named_id, name)
+    late, unknown = (
+        TaskSpec(task_id(each), f"{name}-{each}", packb([["acme"], {}]), omitted=OMITS_ALL)
+        for each in ("late", "unknown")
+    )
+    await client.call(messages.Submit((late, unknown)))
+    await client.call(
+        messages.SetSchedule(messages.ScheduleSpec(queue, late._replace(task_id=bytes(16)), every_ms=DAY_MS))
+    )
+    parameters = Parameters(("tenant", "pages"), 1, defaults=(("pages", "1"),))
+    options = DeclaredOptions(
+        late.task_type,
+        queue,
+        priority=9,
+        expires_ms=DAY_MS,
+        result_ttl_ms=DAY_MS,
+        unique=f"{queue} {{tenant}}",
+        flow=FlowSpec(concurrency=2, concurrency_key="{tenant}"),
+        parameters=parameters,
+    )
+    worker = messages.Register(task_id("declarer"), queue, (queue,), (late.task_type,), 0)
+    await client.call(worker._replace(task_options=(options,), parameters=((late.task_type, parameters),)))
+
+
+async def write_paused_type(client: AsyncClient, name: str) -> None:
+    """Leave a paused task type with a pending task."""
+    queue, task_id = f"{name}-halted", partial(named_id, name)
+    await client.call(messages.SetLimit("type", queue, paused=True, reason="the vendor is down"))
+    await client.call(messages.Submit((TaskSpec(task_id("halted"), queue, queue=queue),)))
+
+
+async def write_kept_workflow(client: AsyncClient, name: str) -> None:
+    """Leave a group that is kept because a task depends on its member."""
+    queue, task_id = f"{name}-kept", partial(named_id, name)
+    member = TaskSpec(task_id("member"), "idle", queue=queue)
+    (part,) = plan(Composite(GROUP, (Call(member),), task_id=task_id("kept")), bytes)
+    await client.call(part)
+    await client.call(
+        messages.Submit((TaskSpec(task_id("keeper"), "idle", queue=queue, dependencies=(member.task_id,)),))
+    )
+
+
+async def write_failing_workers(address: str, name: str, stack: AsyncExitStack) -> None:
+    """Leave a held worker, its disconnected peer, and the record of a failing worker that has gone."""
+    queue, task_id = f"{name}-failing", partial(named_id, name)
+    numbers = itertools.count()
+    retry = RetryPolicy(base_ms=DAY_MS, cap_ms=DAY_MS)
+
+    async def register(client: AsyncClient, role: str, slots: int = 0) -> None:
+        await client.call(messages.Register(task_id(role), f"{name}-{role}", (queue,), ("failing",), slots))
+
+    async def fail(client: AsyncClient, cause: Cause = Cause.ERROR, **outcome: Any) -> None:
+        spec = TaskSpec(task_id(f"failing{next(numbers)}"), "failing", queue=queue, retry=retry)
+        await client.call(messages.Submit((spec,)))
+        (task,) = (await client.call(messages.Claim(1))).tasks
+        item = messages.SettleItem(task.task_id, task.token, cause, error=WORKER_ERROR, **outcome)
+        await client.call(messages.Settle((item,)))
+
+    async with AsyncClient(address) as peer:
+        await register(peer, "peer", slots=1)
+    broken = await stack.enter_async_context(AsyncClient(address))
+
+    async def is_peer_away() -> bool:
+        return any(each.worker_id == f"{name}-peer" and not each.capacity for each in await broken.workers())
+
+    await async_wait_until(is_peer_away)
+    await register(broken, "broken")
+    await fail(broken, Cause.RELEASED, awaits_retry=True)
+    for _ in range(FAILURES_MIN):
+        await fail(broken)
+    async with AsyncClient(address) as gone:
+        await register(gone, "gone")
+        await fail(gone)
+        await gone.call(messages.Deregister())
 
 
 async def write_tenants(client: AsyncClient, name: str) -> None:
@@ -342,40 +436,19 @@ async def write_directories() -> None:
     `stopped`, `backup`, `continuous` and `crashed` have the same contents. `crashed` is what a power failure
     leaves: the state named `one` is in its store, and `two` only in its journal.
     """
-    logged, apply = [], Machine.apply
-
-    def note_commands(machine: Machine, index: int, now_ms: int, commands: Any) -> Any:
-        logged.extend(commands)
-        return apply(machine, index, now_ms, commands)
-
-    with patch.object(Machine, "apply", note_commands), ExitStack() as stack:
+    with noting_commands() as logged, ExitStack() as stack:
         for target, value in LOWERED_THRESHOLDS.items():
             stack.enter_context(patch(f"tq.broker.engine.{target}", value))
         await write_twice(Path("stopped"), Path("crashed"))
     unused = COMMAND_CODES.keys() - set(map(type, logged))
     assert not unused, unused
-    fields = set(new_fields_in(logged))
-    unset = {name for name, _ in fields if (name, True) not in fields}
+    unset = unused_additions(logged, CLUSTER_VERSION)
     assert not unset, unset
     await write_calls(Path(CALLS))
+    await write_alerts(Path(ALERTS))
     await write_application(Path("application"))
     await write_interrupted(Path("interrupted"))
     await SharedBackup(Path(GENERATIONS)).write_conflict()
-
-
-def new_fields_in(row: Any) -> Iterator[tuple[str, bool]]:
-    """Yield each field of the newest cluster version, however deeply it is nested, and whether it is set."""
-    for name in _new_fields(type(row)):
-        yield f"{type(row).__name__}.{name}", getattr(row, name) != row._field_defaults[name]
-    for value in row if isinstance(row, tuple | list) else ():
-        yield from new_fields_in(value)
-
-
-@cache
-def _new_fields(cls: type) -> list[str]:
-    hints = get_type_hints(cls, include_extras=True) if hasattr(cls, "_fields") else {}
-    marks = {name: marker_of(hint, Since) for name, hint in hints.items()}
-    return [name for name, since in marks.items() if since and since.cluster_version == CLUSTER_VERSION]
 
 
 async def write_namespace(address: str, name: str, stack: AsyncExitStack) -> None:
@@ -386,12 +459,16 @@ async def write_namespace(address: str, name: str, stack: AsyncExitStack) -> Non
         write_diagnostics,
         write_stopped_attempts,
         write_declared_options,
+        write_late_options,
+        write_paused_type,
+        write_kept_workflow,
         write_tenants,
         write_keys,
         write_schedules,
     ):
         client = await stack.enter_async_context(AsyncClient(address))  # one session each
         await write(client, name)
+    await write_failing_workers(address, name, stack)
     await client.submit_task("unused", queue=f"{name}-unused")
     await client.purge(status="pending", queue=f"{name}-unused")
     await client.submit_task("delayed", queue=name, delay="1s")
@@ -405,7 +482,7 @@ async def write_twice(stopped: Path, crashed: Path) -> None:
             await write_namespaces(client, name)
             for namespace in ("default", NAMESPACE):
                 await write_namespace(address_of(at, namespace), name, stack)
-            for application in (Shop, Travel, Auction, Rental, Cafe, Ledger, Courier, Hotel):
+            for application in (Shop, Travel, Auction, Rental, Cafe, Ledger, Courier, Hotel, Workshop):
                 with application(at["tcp"], clock) as running:
                     await asyncio.to_thread(running.start_work, name)
             clock.advance(now_ms - clock.now_ms())
@@ -433,6 +510,7 @@ async def write_interrupted(directory: Path) -> None:
         "resizing": resize_keys,
         "staged": stage_batch,
         "stopping": stop_attempt,
+        "marking": handle_failed_group,
     }
     with (
         patch("tq.broker.engine.ticker.Ticker.reschedule"),
@@ -512,3 +590,27 @@ async def stop_attempt(client: AsyncClient) -> None:
     await client.call(messages.Register(named_id("one", "worker"), "worker", ("default",), ("run",), 0))
     (task,) = (await client.call(messages.Claim(1))).tasks
     await cancel_with_compensation(client, task, named_id("one", "undo"))
+
+
+async def handle_failed_group(client: AsyncClient) -> None:
+    """A task goes on after its group has failed. The failed member is the last, and is not marked yet."""
+    worker = Worker(client)
+    await worker.register("first")
+    await client.call(messages.SetCapacity(0, type_limits=(("run", 200),)))  # a disconnect would clear them
+    caller = await worker.start("caller")
+    members = tuple(Call(TaskSpec(named_id("member", str(n)), "run", max_retries=0)) for n in range(BACKLOG))
+    for part in plan(Composite(GROUP, members, task_id=named_id("one", "group")), bytes, step(caller, "all")):
+        await client.call(part)
+    last_id = named_id("member", str(BACKLOG - 1))
+    for _ in range(0, BACKLOG, 100):
+        items = (
+            messages.SettleItem(
+                task.task_id, task.token, Cause.ERROR if task.task_id == last_id else Cause.DONE
+            )
+            for task in (await client.call(messages.Claim(100))).tasks
+        )
+        await client.call(messages.Settle(tuple(items)))
+    for _ in range(10):  # without ticks, only other entries continue the group's passes
+        await client.call(messages.AwaitStep(step(caller, "all"), CALL))
+    await client.call(messages.SaveStep(step(caller, "go on")))
+    assert (await client.call(messages.GetTask(last_id))).activity != "handled"

@@ -3,15 +3,18 @@
 import asyncio
 import re
 import subprocess
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager
 from pathlib import Path
+from unittest.mock import patch
 
 import msgpack
 import pytest
 
 from tests.integration.broker.backup.running import restored
 from tests.integration.compatibility import frameworks, recordings, rows
-from tests.integration.compatibility.application import ORDER, Shop
+from tests.integration.compatibility.alerts import ALERTS, PARKED, REPORT, library, posting, until_posted
+from tests.integration.compatibility.application import ORDER, Shop, task_id
 from tests.integration.compatibility.auction import PHOTO, REFUSAL, Auction
 from tests.integration.compatibility.broker import (
     NAMESPACE,
@@ -26,20 +29,31 @@ from tests.integration.compatibility.courier import IN_TRANSIT, LOST, Courier
 from tests.integration.compatibility.generations import GENERATIONS, SharedBackup, ids_of
 from tests.integration.compatibility.hotel import NIGHTS, CardDeclined, Hotel
 from tests.integration.compatibility.ledger import ENDED, FAILED, WAITING, Ledger
+from tests.integration.compatibility.log_commands import noting_commands, unused_additions
 from tests.integration.compatibility.recordings import RECORDED, recorded_since
 from tests.integration.compatibility.rental import HISTORIES, Rental
 from tests.integration.compatibility.stopped_calls import CALLS, INTERRUPTED, PAGE, PAGES, UNREADABLE, Worker
 from tests.integration.compatibility.travel import GUEST, Travel
+from tests.integration.compatibility.workshop import ASSEMBLED, CATALOGUE, Workshop
 from tests.support.release import unpack
 from tests.support.waiting import DEADLINE_S, async_wait_until, wait_until
 from tq import AsyncClient, Cause, Client, Restarted, State, TaskFailed, messages
 from tq.admin.main import main as admin
+from tq.app.steps.saved.fingerprints import HAS_CHANGES, StepFingerprint
+from tq.broker.machine.commands import ApplyOptions
+from tq.broker.machine.machine import Machine
+from tq.broker.machine.outliers.table import GONE
+from tq.broker.machine.state import MachineState
 from tq.broker.machine.workflows.finishing import FINISH_MS
+from tq.broker.machine.workflows.rows import MARKING, Composite, Durable, owner_key
+from tq.broker.storage.keys import NAMESPACE_BYTES
 from tq.broker.storage.rocks import RocksStore
-from tq.broker.tables import Table
+from tq.broker.tables import SharedTable, Table
 from tq.client.aio.results import result_pages
 from tq.clock import ManualClock
 from tq.errors import InvalidStatus, NoReply, Rejected
+from tq.messages.declared import DeclaredOptions
+from tq.messages.workflows import GROUP
 from tq.model import ids
 from tq.model.task import OMITS_ALL, FlowSpec, TaskSpec
 from tq.workflows.results import find_reference
@@ -53,9 +67,10 @@ since_0_6_0 = pytest.mark.parametrize("release", recorded_since("0.6.0"))
 since_0_7_0 = pytest.mark.parametrize("release", recorded_since("0.7.0"))
 since_0_8_0 = pytest.mark.parametrize("release", recorded_since("0.8.0"))
 since_0_10_0 = pytest.mark.parametrize("release", recorded_since("0.10.0"))
+since_0_11_0 = pytest.mark.parametrize("release", recorded_since("0.11.0"))
 COUNT_OF_RUNNING = re.compile(
     r"(running|waiting|is_holding|workers|in_progress|pending|oldest_pending_age_ms|depth_\w+)(_count)?="
-    r"|longest_running\."
+    r"|demand=|longest_running\."
 )
 FACT_OF_LEASE = re.compile(
     r"(state|error|started_ms|updated_ms|token|worker_id|counters\.releases)=|attempts\."
@@ -218,8 +233,8 @@ async def test_celery_messages_and_results_and_outbox_rows_are_read(recorded: Pa
         task_ids = [frameworks.OUTBOX_TASK_ID]
         if release in recorded_since("0.4.0"):
             task_ids.append(frameworks.SQLALCHEMY_TASK_ID)
-        for task_id in task_ids:
-            relayed = await client.get_task(task_id, with_payload=True)
+        for each in task_ids:
+            relayed = await client.get_task(each, with_payload=True)
             assert (relayed.queue, relayed.priority, relayed.payload) == ("mail", 7, b"\x92\x91\x2a\x80")
         assert [(key.name, key.concurrency) for key in (await client.limits()).keys] == [("receipt", 2)]
 
@@ -545,6 +560,155 @@ async def test_stopped_calls_end_and_their_compensation_reads_a_large_result(rec
         for name in INTERRUPTED:
             await client.call(messages.Cancel(named_id(name, "")))
         await async_wait_until(are_named)
+
+
+@contextmanager
+def noting_states() -> Iterator[list[MachineState]]:
+    """Yield a list that gets the state of each namespace that a broker loads, beginning with `default`."""
+    states: list[MachineState] = []
+    finish_restore = Machine.finish_restore
+
+    def note_state(machine: Machine) -> None:
+        states.append(machine.state)
+        finish_restore(machine)
+
+    with patch.object(Machine, "finish_restore", note_state):
+        yield states
+
+
+@since_0_11_0
+def test_the_interrupted_rows_have_limits_for_task_types_and_a_marking_pass(recorded: Path) -> None:
+    with closing(RocksStore.open(str(recorded / "interrupted/store"), create=False)) as store:
+        sessions = [msgpack.unpackb(row) for _, row in store.scan(SharedTable.SESSION)]
+        extras = [(key[NAMESPACE_BYTES:], row) for key, row in store.scan(SharedTable.EXTRA)]
+    owners = [msgpack.unpackb(row) for key, row in extras if key == owner_key(int.from_bytes(key[2:10]))]
+
+    assert [["run", 200]] in [row[-1] for row in sessions]
+    assert MARKING in [Composite(*row).phase for row in owners if row[0] == GROUP]
+
+
+@since_0_11_0
+async def test_the_journal_has_the_commands_and_fields_of_cluster_version_9(recorded: Path) -> None:
+    with noting_commands() as logged:
+        async with serving(recorded / "crashed", ManualClock(RECORDED_AT_MS)):
+            pass
+
+    assert unused_additions(logged, 9) == set()
+    assert any(isinstance(command, ApplyOptions) and command.tasks for command in logged)
+
+
+@since_0_11_0
+@pytest.mark.parametrize("directory", ["stopped", "crashed"])
+async def test_the_rows_have_the_fields_of_cluster_version_9(recorded: Path, directory: str) -> None:
+    """These are the fields that no request shows, so `contents.txt` lacks them."""
+    with noting_states() as states:
+        async with serving(recorded / directory, ManualClock(RECORDED_AT_MS)):
+            state = states[0]
+
+            def owner(name: str) -> Composite | Durable:
+                named = ids.from_text(task_id("two", name))
+                return state.workflows.owner((state.live_tasks.get(named) or state.find_ended(named)).seq)
+
+            (failing,) = state.find_queue_types("two-failing", "failing")
+            records = state.outliers.records[failing.number]
+            assert records.keys() == {named_id("two", "broken"), GONE}
+            assert records[GONE].failed_ms and records[named_id("two", "broken")].is_held
+            assert state.sessions[named_id("two", "peer")].is_away
+            assert {slot < 0 for slots in state.kept.values() for slot in slots} == {False, True}
+            assert owner("desk").starting_signals == ("request",)
+            for name in ("dropped repairs", "member of dropped repairs"):
+                assert owner(name).left_work and owner(name).left_count == 1
+            assert owner("dropped repairs").attempted == 1
+            assert owner("retried repairs").keeps_cancels
+            assert owner("member of retried repairs").keeps_cancels
+
+
+@since_0_11_0
+@pytest.mark.parametrize("directory", ["stopped", "crashed"])
+async def test_holds_pauses_late_options_and_defaults_still_apply(recorded: Path, directory: str) -> None:
+    async with (
+        serving(recorded / directory, ManualClock(RECORDED_AT_MS)) as at,
+        AsyncClient(at["tcp"]) as client,
+    ):
+        held = ("two-broken", ("failing",), "OSError: the disk is full")
+        assert held in (await client.stats()).held_workers
+        assert (await client.list_tasks(task_type="two-late", argument="pages=1")).total == 1
+        schedules = (await client.call(messages.ListSchedules())).schedules
+        assert [each.queue for each in schedules if each.name == "two-late"] == ["two-late"]
+        assert (await client.call(messages.GetTask(named_id("two", "late")))).unique_key == "two-late acme"
+
+        types = ("two-halted", "two-unknown")
+        worker = messages.Register(b"a-new-session...", "new", ("two-halted",), types, 0)
+        await client.call(worker._replace(task_options=(DeclaredOptions("two-unknown", "two-halted"),)))
+        assert [task.task_type for task in (await client.call(messages.Claim(10))).tasks] == ["two-unknown"]
+        await client.call(messages.SetLimit("type", "two-halted", paused=False))
+        assert [task.task_type for task in (await client.call(messages.Claim(10))).tasks] == ["two-halted"]
+
+
+@since_0_11_0
+@pytest.mark.parametrize("directory", ["stopped", "crashed"])
+async def test_a_replay_restores_changed_inputs_and_compares_their_digests(
+    recorded: Path, directory: str
+) -> None:
+    def act(workshop: Workshop) -> None:
+        workshop.serve("two", metal="titanium")
+        assert "two.workshop.assemble: 1 of 1 would be parked" in workshop.check_replay()
+
+        workshop.serve("two")
+        workshop.handle("assemble").signal("collected")
+        workshop.handle("desk").signal("close")
+        workshop.worker.drain()
+
+        assert workshop.handle("assemble").result(DEADLINE_S) == [ASSEMBLED, 3, CATALOGUE]
+        assert "without reading the signal 'request'" in workshop.handle("desk").info().state_reason
+        assert workshop.calls == []
+
+    clock = ManualClock(RECORDED_AT_MS)
+    async with serving(recorded / directory, clock) as at, AsyncClient(at["tcp"]) as client:
+        page = await client.call(
+            messages.ListSteps(ids.from_text(task_id("two", "assemble")), for_replay=True)
+        )
+        saved = {step.name: StepFingerprint.unpack(step.signature) for step in page.steps}
+        assert all(saved[name].flags & HAS_CHANGES for name in ("weld", "mount", "count", "photograph"))
+        assert saved["weld"].inputs and saved["paint"].undo_inputs and saved["photograph"].deploys
+
+        with Workshop(at["tcp"], clock, recorded) as workshop:
+            await asyncio.to_thread(act, workshop)
+
+
+@since_0_11_0
+async def test_a_shared_result_is_read_and_a_posted_alert_ends_without_beginning_again(
+    recorded: Path,
+) -> None:
+    def act() -> None:
+        with library(address, clock) as (app, worker):
+            assert app.client.purge(status="completed", task_type="write") == 0
+            sharing, refused = (app.handle(task_id(ALERTS, name)) for name in ("sharing", "refused"))
+            assert "waits for a task that does not exist" in refused.info().state_reason
+            refused.cancel()
+            sharing.signal("close")
+            worker.drain()
+            assert sharing.result(DEADLINE_S) == len(REPORT)
+
+    clock = ManualClock(RECORDED_AT_MS)
+    async with posting(recorded / ALERTS, clock) as (address, receiver):
+        await asyncio.to_thread(act)
+        await until_posted(receiver, clock, "ended", *PARKED)
+
+    assert ("began", *PARKED) not in receiver.accepted()
+
+
+@since_0_11_0
+async def test_a_failure_that_its_caller_has_gone_on_from_becomes_handled(recorded: Path) -> None:
+    async with (
+        serving(recorded / "interrupted", ManualClock(RECORDED_AT_MS)) as at,
+        AsyncClient(address_of(at, "marking")) as client,
+    ):
+
+        async def is_handled() -> bool:
+            return (await client.call(messages.GetTask(named_id("member", "2499")))).activity == "handled"
+
+        await async_wait_until(is_handled)
 
 
 @since_0_6_0

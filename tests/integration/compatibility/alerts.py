@@ -1,0 +1,98 @@
+"""Writes posted alerts, which need time to pass, and the waits for a large and for a deleted result."""
+
+import asyncio
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, contextmanager
+from pathlib import Path
+from unittest.mock import patch
+
+from msgpack import packb
+
+import tq
+from tests.integration.compatibility.application import task_id
+from tests.integration.compatibility.broker import RECORDED_AT_MS, serving
+from tests.integration.compatibility.remote_worker import remote_worker
+from tests.support.receivers import HttpReceiver, receiving
+from tests.support.waiting import async_wait_until
+from tq.broker.alerts import monitor
+from tq.broker.alerts.ledger import QUIET_MS
+from tq.broker.engine.reporting.alerts.alert_list import SURVEY_MS
+from tq.broker.machine.workflows.awaited_tasks import COPIED_BYTES_MAX
+from tq.clock import ManualClock
+from tq.testing.app_under_test import AppUnderTest
+
+ALERTS = "alerts"
+REPORT = "x" * (COPIED_BYTES_MAX + 1)
+PARKED, FAILED = ("default", "tasks_exhausted", ""), ("default", "new_dead_letters", "jam")
+"""The namespace, name and subject of an alert that has begun, and of one that has also ended."""
+
+
+@asynccontextmanager
+async def posting(data_dir: Path, clock: ManualClock) -> AsyncIterator[tuple[str, HttpReceiver]]:
+    """Run a broker that posts its alerts at once. Yield its address and their receiver."""
+    with receiving() as receiver, patch.multiple(monitor, EVALUATE_S=0.02, POLL_S=0.02):
+        async with serving(data_dir, clock, webhook_url=receiver.url) as at:
+            yield at["tcp"], receiver
+
+
+async def until_posted(receiver: HttpReceiver, clock: ManualClock, *change: str) -> None:
+    """Wait until the receiver has a change. For the end of an alert, advance the clock meanwhile."""
+
+    def is_posted() -> bool:
+        if change not in receiver.accepted() and change[0] == "ended":
+            clock.advance(QUIET_MS // 4)
+        return change in receiver.accepted()
+
+    await async_wait_until(is_posted, every=0.05)
+
+
+@contextmanager
+def library(address: str, clock: ManualClock) -> Iterator[tuple[tq.App, AppUnderTest]]:
+    """Yield an App whose `read` waits for another task's result, and its worker."""
+    app, worker = tq.App(address), remote_worker(address, clock)
+
+    @app.task(name="write")
+    def write() -> str:
+        return REPORT
+
+    @app.task(name="jam", max_retries=0)
+    def jam() -> None:
+        raise ValueError("the paper is jammed")
+
+    @app.task(name="read")
+    def read(report_id: str) -> int:
+        context = tq.current()
+        context.step("open", int)
+        report = context.wait_for_result("report", report_id)
+        context.wait_for_signal("close")
+        return len(report)
+
+    worker.serve(app)
+    try:
+        yield app, worker
+    finally:
+        worker.close()
+        app.close()
+
+
+def start_reading(address: str, clock: ManualClock) -> None:
+    """Leave a task that shares a large result, one that is parked without its result, and a dead letter."""
+    with library(address, clock) as (app, worker):
+        for name in ("write", "jam"):
+            app.client.submit_task(name, packb([[], {}]), task_id=task_id(ALERTS, name), max_retries=0)
+        for name, awaited in (("sharing", "write"), ("refused", "missing")):
+            payload = packb([[task_id(ALERTS, awaited)], {}])
+            app.client.submit_task("read", payload, task_id=task_id(ALERTS, name))
+        worker.drain()
+
+
+async def write_alerts(directory: Path) -> None:
+    clock = ManualClock(RECORDED_AT_MS - 10 * QUIET_MS)
+    async with posting(directory, clock) as (address, receiver), tq.AsyncClient(address) as client:
+        await asyncio.to_thread(start_reading, address, clock)
+        clock.advance(SURVEY_MS)
+        for alert in (PARKED, FAILED):
+            await until_posted(receiver, clock, "began", *alert)
+        await client.purge(status="dead_letter")
+        await until_posted(receiver, clock, "ended", *FAILED)
+    assert clock.now_ms() <= RECORDED_AT_MS
