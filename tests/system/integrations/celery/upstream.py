@@ -34,6 +34,7 @@ LEFT_OUT = (
     "--ignore=t/integration/test_backend.py",  # needs Azure
     # These name fixed addresses.
     "--ignore=t/integration/test_request_backend_down.py",
+    "--ignore=t/integration/test_native_delayed_delivery_binding.py",
     "-k",
     "not test_run_worker and not test_report_with_multiserver_result_backend",
 )
