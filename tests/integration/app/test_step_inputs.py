@@ -468,6 +468,25 @@ def test_changes_in_the_middle_of_a_long_collection_are_restored(tq_app, deploys
     assert all(each.value_bytes < 10 for each in tq_app.client.list_steps(handle.id) if "count" in each.name)
 
 
+@pytest.mark.parametrize(("build", "change"), LONG_COLLECTIONS.values(), ids=LONG_COLLECTIONS)
+def test_only_a_late_turn_of_a_loop_changes_a_long_collection(tq_app, deploys, build, change):
+    expected = build()
+    change(expected, 22)
+
+    def visit(items, at):
+        if at == 22:
+            change(items, at)
+
+    def code(ctx):
+        items = build()
+        for at in range(20, 24):
+            ctx.step("visit", visit, items, at)
+        ctx.sleep("replay", 1)
+        return items == expected
+
+    assert tq_app.finish(deploys.start(code)) is True
+
+
 def test_a_step_that_appends_to_a_long_list_saves_only_the_new_items(tq_app, deploys):
     def code(ctx):
         numbers = list(LONG)

@@ -44,7 +44,7 @@ class StepChanges:
 
     def start(self, op: Operation, inputs: Inputs) -> InputWatch:
         """Begin to watch a step's inputs for changes. Call before its function."""
-        return self._tracker.start(_scope_of(op), op.key.name, _roots_of(inputs), is_alone=_is_alone(op))
+        return self._tracker.start(_scope_of(op), _roots_of(inputs), is_alone=_is_alone(op))
 
     def finish(self, op: Operation, watch: InputWatch, types: ValueTypes) -> None:
         """Record in `op` what the step has changed in its inputs. Call as soon as its function has ended."""

@@ -3,8 +3,8 @@
 Steps that run side by side share those copies, so each change is saved once: with the first step that ends
 after it. An outer step has its own, because a replay that skips it also skips the steps inside it.
 
-The checksum of a long collection costs more than a step does, so a loop pays for it only once: the first step
-of each name takes it, and the later ones only if that step changed the collection's items.
+A long collection has a checksum instead of a copy. Every step takes it, although that can cost more than the
+step's save, because any turn of a loop may be the first to change an item.
 """
 
 import threading
@@ -26,7 +26,7 @@ from tq.errors import TqError
 ITEMS_MAX = 5_000
 """The most items that a step's input can have and still be copied to detect changes.
 
-Of a longer collection, only the length, the ends and sometimes a checksum are compared.
+Of a longer collection, only the length, the ends and a checksum are compared.
 """
 CONTAINERS_MAX = 500
 """The most containers in one input of a step that are copied to detect changes.
@@ -123,10 +123,7 @@ class InputWatch:
     was_alone: no branch ran beside the step when it began.
     """
 
-    def __init__(
-        self, step_name: str, roots: Mapping[str, Any], copies: dict[int, _Copy], *, was_alone: bool
-    ) -> None:
-        self.step_name = step_name
+    def __init__(self, roots: Mapping[str, Any], copies: dict[int, _Copy], *, was_alone: bool) -> None:
         self.was_alone = was_alone
         self.roots = roots
         self.copies = copies
@@ -148,17 +145,14 @@ class ChangeTracker:
         self._running: dict[object, int] = {}
         self._changed: dict[int, object] = {}
         """The containers that any step of the run has changed, by their ids."""
-        self._changes_long: dict[str, bool] = {}
-        """Whether a checksum has ever found that a step changed a long collection, by step name."""
 
-    def start(self, scope: object, step_name: str, roots: Mapping[str, Any], *, is_alone: bool) -> InputWatch:
+    def start(self, scope: object, roots: Mapping[str, Any], *, is_alone: bool) -> InputWatch:
         """Begin to watch a step's inputs, before its function. scope: the step around it."""
         with self._lock:
-            watch = InputWatch(step_name, roots, self._copies.setdefault(scope, {}), was_alone=is_alone)
+            watch = InputWatch(roots, self._copies.setdefault(scope, {}), was_alone=is_alone)
             self._running[scope] = self._running.get(scope, 0) + 1
-            sums_long = self._changes_long.get(step_name, True)
             for name, value in roots.items():
-                copier = _Copier(watch.copies, {watch}, self._lasting().names, sums_long=sums_long)
+                copier = _Copier(watch.copies, {watch}, self._lasting().names)
                 copier.add_root(value, is_deps=name == DEPS)
                 if copier.has_met_other:
                     watch.unsteady.add(name)
@@ -179,9 +173,6 @@ class ChangeTracker:
             for name, value in watch.roots.items():
                 if not self._changed.keys().isdisjoint(finder.add_root(name, value)) and not is_alone:
                     watch.unsteady.add(name)
-            if finder.long_changes:
-                has_changed = any(finder.long_changes) or self._changes_long.get(watch.step_name, False)
-                self._changes_long[watch.step_name] = has_changed
             for copy, edit in finder.found:
                 self._changed[id(copy.value)] = copy.value
                 if not is_alone:
@@ -204,7 +195,7 @@ class ChangeTracker:
 
     def _renew(self, copies: dict[int, _Copy], containers: list[Any]) -> None:
         for copy in filter(None, map(copies.get, map(id, containers))):
-            copier = _Copier(copies, copy.holders, self._lasting().names, sums_long=copy.checksum is not None)
+            copier = _Copier(copies, copy.holders, self._lasting().names)
             copy.renew()
             copier.add_children(copy, 0)
 
@@ -215,16 +206,8 @@ class _Copier:
     Containers that a running step already has a snapshot of are skipped.
     """
 
-    def __init__(
-        self,
-        copies: dict[int, _Copy],
-        holders: set[InputWatch],
-        lasting: Mapping[int, str],
-        *,
-        sums_long: bool,
-    ) -> None:
+    def __init__(self, copies: dict[int, _Copy], holders: set[InputWatch], lasting: Mapping[int, str]) -> None:
         self.has_met_other = False
-        self._sums_long = sums_long
         self._copies = copies
         self._holders = holders
         self._lasting = lasting
@@ -265,7 +248,7 @@ class _Copier:
         elif len(children) > max(self._room, FEW_ITEMS) and not is_record:
             children = children[:END_ITEMS] + children[-END_ITEMS:]
             copy.is_partial = True
-        if copy.is_partial and copy.checksum is None and (self._sums_long or not copy.is_long):
+        if copy.is_partial and copy.checksum is None:
             copy.checksum = copy.compute_checksum()
         self._room -= len(children)
         copy.children = children
@@ -278,13 +261,11 @@ class _Finder:
     """Finds what a step has changed, by comparing its inputs with their snapshots.
 
     paths: by id, those of the objects that an edit can refer to, instead of holding a copy.
-    long_changes: for each long collection with a checksum, whether that differs.
     """
 
     def __init__(self, watch: InputWatch, *, is_shared: bool) -> None:
         self.found: list[tuple[_Copy, Edit]] = []
         self.paths: dict[int, Path] = {}
-        self.long_changes: list[bool] = []
         self._copies = watch.copies
         self._is_shared = is_shared
         self._seen: set[int] = set()
@@ -309,10 +290,7 @@ class _Finder:
             has_changed |= self._visit(_inside(path, copy, key), child)
         if id(value) not in self._compared:
             if copy.checksum is not None:
-                differs = copy.checksum != copy.compute_checksum()
-                has_changed |= differs
-                if copy.is_long:
-                    self.long_changes.append(differs)
+                has_changed |= copy.checksum != copy.compute_checksum()
             has_changed |= self._compare(path, copy, is_whole=has_changed and copy.is_partial)
             self._compared[id(value)] = has_changed
         return self._compared[id(value)]
