@@ -1,11 +1,13 @@
 """The state of a running attempt, which the worker and the steps share. Its handler sees a `TaskContext`."""
 
+import asyncio
 import math
 from collections import deque
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from contextvars import ContextVar
 from typing import Any, Protocol, cast
+from weakref import WeakSet
 
 from tq.app.control import Fatal, FatalAttributeError, Stopped, Suspended, mark_final
 from tq.app.idempotency import OUTSIDE_STEP, derive_key
@@ -73,6 +75,7 @@ class RunningTask:
         "_step_ends_ms",
         "_stop_reason",
         "before_warm_wait",
+        "branches",
         "call",
         "clock",
         "handler_context",
@@ -141,6 +144,8 @@ class RunningTask:
         self.is_draining = self.has_progressed = self.is_batch = self.has_ended = False
         self.may_have_branches = True
         """False while the handler's event loop knows that the handler has created no asyncio task."""
+        self.branches: WeakSet[asyncio.Task[Any]] | None = None
+        """The asyncio tasks that the handler has created, if its event loop reports them."""
         self.expects_dead_letter = False
         """Whether `is_out_of_retries` has returned True, on which the handler may have acted."""
 
@@ -252,6 +257,23 @@ class RunningTask:
         if self.ended_run is not None:
             steps.mark_ended(self.ended_run)
         return steps
+
+    def add_branch(self, task: asyncio.Task[Any]) -> None:
+        self.may_have_branches = True
+        if self.branches is None:
+            self.branches = WeakSet()
+        self.branches.add(task)
+
+    def unfinished_branches(self) -> list[asyncio.Task[Any]]:
+        """Return the asyncio tasks that the handler has started, and that are neither done nor cancelled."""
+        if not self.may_have_branches:
+            return []
+        return [
+            task
+            for task in (asyncio.all_tasks() if self.branches is None else self.branches)
+            if not (task.done() or task.cancelling() or id(task) == self.handler_id)
+            and task.get_context().get(RUNNING) is self
+        ]
 
     def note_plain_send(self, action: str, remedy: str) -> None:
         is_durable = self.steps is not None or (self.delivery.saved_steps and self.origin is not None)

@@ -36,6 +36,11 @@ async def after_sleep(ctx, effects):
     await ctx.astep("last", effects, "last")
 
 
+async def before_any_step(ctx, effects):
+    await asyncio.sleep(0.05)
+    await ctx.astep("last", effects, "last")
+
+
 def leaving(branch, effects, end, *, has_step=True):
     async def code(ctx):
         task = asyncio.create_task(branch(ctx, effects))
@@ -51,7 +56,7 @@ def leaving(branch, effects, end, *, has_step=True):
 
 
 @pytest.mark.parametrize("has_step", [False, True])
-@pytest.mark.parametrize("branch", [after_step, after_timer, after_sleep])
+@pytest.mark.parametrize("branch", [after_step, after_timer, after_sleep, before_any_step])
 def test_a_branch_with_steps_left_parks_the_task_until_it_is_awaited(
     tq_app, deploys, effects, branch, has_step
 ):
@@ -64,7 +69,7 @@ def test_a_branch_with_steps_left_parks_the_task_until_it_is_awaited(
     assert (tq_app.finish(handle), effects) == ("done", ["last"])
 
 
-@pytest.mark.parametrize("branch", [after_step, after_timer, after_sleep])
+@pytest.mark.parametrize("branch", [after_step, after_timer, after_sleep, before_any_step])
 def test_a_cancelled_branch_is_left(deploys, effects, branch):
     handle = deploys.start(leaving(branch, effects, "cancel"))
 
@@ -89,6 +94,32 @@ def test_a_branch_that_never_ends_parks_the_task(deploys):
     deploys.start(leaving(poll, None, ""))
 
     assert "a branch that has begun steps is still running" in deploys.cause
+
+
+@pytest.mark.parametrize("has_step", [False, True])
+def test_a_background_task_that_never_begins_a_step_is_left(deploys, monkeypatch, has_step):
+    monkeypatch.setattr(in_progress, "PLAIN_BUSY_SECONDS_MAX", 0.05)
+
+    handle = deploys.start(leaving(lambda *_: asyncio.sleep(3_600), None, "", has_step=has_step))
+
+    assert handle.status() == "completed"
+
+
+def test_what_a_step_leaves_running_does_not_delay_the_result(deploys, effects, monkeypatch):
+    monkeypatch.setattr(in_progress, "BUSY_SECONDS_MAX", 60)
+
+    async def keep_alive():
+        await asyncio.sleep(10)
+        effects("the result has waited")
+
+    async def connect(pool):
+        pool.append(asyncio.create_task(keep_alive()))
+
+    async def code(ctx):
+        pool = []
+        await ctx.astep("connect", lambda: connect(pool))
+
+    assert (deploys.start(code).status(), effects) == ("completed", [])
 
 
 def test_an_idle_consumer_and_a_bare_loser_are_left(deploys, effects):

@@ -72,6 +72,28 @@ def test_workflows_share_one_slot_and_resume_on_another_worker(project):
     assert not (project.directory / "sentry_event").exists()
 
 
+FORGETFUL = """
+    async def mail():
+        await asyncio.sleep(0.05)
+        await current().astep("mail", print)
+
+    async def forgetful():
+        asyncio.create_task(mail())
+
+    for kind in ("async", "thread", "process"):
+        app.task(name=f"jobs.{kind}", kind=kind)(forgetful)
+"""
+
+
+def test_a_branch_that_is_left_before_its_first_step_parks_the_task(project):
+    project.write(FORGETFUL)
+    task_ids = [project.send(kind) for kind in ("async", "thread", "process")]
+    project.start("--concurrency", "1")
+
+    for task_id in task_ids:
+        wait_until(lambda: "has yet to finish step 'mail'" in project.client.get_task(task_id).state_reason)  # noqa: B023
+
+
 GATED = """
     def effect(name):
         with open(f"{current().task_id}.effects", "a") as file:

@@ -142,6 +142,8 @@ async def _let_branches_begin(context: RunningTask) -> None:
     except asyncio.CancelledError:
         if not context.cancelled:
             raise
+    if context.steps is None and context.unfinished_branches():
+        context.durable()  # one of them may yet begin the task's first step
 
 
 def invoke_sync(

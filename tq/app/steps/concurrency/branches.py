@@ -35,16 +35,6 @@ class Branches:
         family = self._find(known)
         return any(not each.needs_other_task for task, each in family.items() if task not in waiting)
 
-    def can_any_go_on(self, branches: Collection[asyncio.Task[Any]]) -> bool:
-        """Whether one of these branches, or a task that it awaits, can progress without another task's
-        help.
-        """
-        family = find_family(branches, self._handler_id)
-        return any(
-            not awaiting.needs_other_task and id(task) != self._handler_id
-            for task, awaiting in family.items()
-        )
-
     def has_busy_branch(self, waiting: Collection[asyncio.Task[Any]]) -> bool:
         """Whether the last `look` found a branch outside `waiting` that awaited a timer, a thread or I/O."""
         return any(task not in waiting and not each.needs_other_task for task, each in self._family.items())
@@ -79,3 +69,9 @@ class Branches:
                     " or put the branch in a `with ctx.keep_running():` block",
                 )
         self._family = {}
+
+
+def can_any_go_on(branches: Collection[asyncio.Task[Any]], handler_id: int) -> bool:
+    """Whether one of these branches, or a task that it awaits, can progress without another task's help."""
+    family = find_family(branches, handler_id)
+    return any(not awaiting.needs_other_task and id(task) != handler_id for task, awaiting in family.items())

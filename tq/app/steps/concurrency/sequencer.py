@@ -14,7 +14,7 @@ from itertools import count
 from typing import Any
 
 from tq.app.steps.concurrency.branch_errors import BranchErrors
-from tq.app.steps.concurrency.branches import Branches
+from tq.app.steps.concurrency.branches import Branches, can_any_go_on
 from tq.app.steps.concurrency.emitters import Emitters
 from tq.app.steps.concurrency.shared_names import LoopOrder
 from tq.app.steps.keys import Key
@@ -198,7 +198,7 @@ class Sequencer:
     def can_branch_go_on(self) -> bool:
         """Whether a branch that has not been cancelled is running, or awaits a timer, a thread or I/O."""
         live = [each for each in self.branches if not each.cancelling()]
-        return self._family.can_any_go_on(live)
+        return can_any_go_on(live, self.handler_id)
 
     @contextmanager
     def keep_running(self) -> Iterator[None]:

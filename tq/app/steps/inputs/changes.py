@@ -206,7 +206,9 @@ class _Copier:
     Containers that a running step already has a snapshot of are skipped.
     """
 
-    def __init__(self, copies: dict[int, _Copy], holders: set[InputWatch], lasting: Mapping[int, str]) -> None:
+    def __init__(
+        self, copies: dict[int, _Copy], holders: set[InputWatch], lasting: Mapping[int, str]
+    ) -> None:
         self.has_met_other = False
         self._copies = copies
         self._holders = holders

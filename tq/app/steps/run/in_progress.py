@@ -12,6 +12,7 @@ from typing import Any
 
 from tq.app.control import Stopped
 from tq.app.running import RunningTask
+from tq.app.steps.concurrency.branches import can_any_go_on
 from tq.app.steps.concurrency.failure_tracker import BranchRunner, current_runner
 from tq.app.steps.concurrency.sequencer import QUIET_ITERATIONS
 from tq.app.steps.keys import Key, listed
@@ -26,6 +27,8 @@ They are enough for a wait to give up.
 """
 BUSY_SECONDS_MAX = 5.0
 """How long a handler that has returned waits for a branch to end or to begin its next step."""
+PLAIN_BUSY_SECONDS_MAX = 1.0
+"""BUSY_SECONDS_MAX for a run without steps, whose branches seldom have any."""
 UNWIND_SECONDS = 0.2
 """How long before the attempt's timeout the wait for unfinished steps ends.
 
@@ -140,6 +143,20 @@ class StepsInProgress:
             if time.monotonic() >= ends:
                 self.left_work = "that has begun steps is still running"
             await asyncio.sleep(POLL_SECONDS)
+
+    async def await_first_steps(self, branches: Callable[[RunningTask], list[asyncio.Task[Any]]]) -> None:
+        """Wait for branches that await a timer, a thread or I/O, since they may be about to begin a step.
+
+        One that outlasts the wait is no mistake: a library may have started it, as for a connection pool.
+        """
+        context = self._context
+        seconds = BUSY_SECONDS_MAX if self._replay.names.is_used else PLAIN_BUSY_SECONDS_MAX
+        ends = time.monotonic() + min(seconds, context.remaining / 2)
+        while not (self.left_work or context.cancelled) and time.monotonic() < ends:
+            left = branches(context)
+            if not (left and can_any_go_on(left, context.handler_id)):
+                return
+            await asyncio.wait(left, timeout=POLL_SECONDS)
 
     def _pauses(self, *, is_async: bool) -> Iterator[float]:
         """Yield the pauses to sleep until no step has been in progress for a while.
