@@ -63,6 +63,7 @@ def with_branch(body, *lines):
 TWO_STEPS = ['await ctx.asleep("first", "1h")', 'await ctx.astep("charge", charge, 1)']
 EMITS = ["for number in range(20):", "    await ctx.aemit(number)", "    await asyncio.sleep(0.01)"]
 OWN_STEP = 'await ctx.astep("own", asyncio.sleep, 0)'
+PRODUCE = 'await ctx.astep("produce", charge, 1)'
 SLEEP = 'await ctx.asleep("pause", "1h")'
 CART = ['ctx.receive("next", ["add"], timeout=0)', WAIT]
 VARYING = ["now = time.time()", 'ctx.step("charge", charge, now)', WAIT]
@@ -210,7 +211,7 @@ CASES = {
         for remedy, effects in (("{0}", [1]), ("{1}", []))
     ],
     "while a branch is emitting": [
-        Case(with_branch(EMITS, OWN_STEP, SLEEP), [], repaired=with_branch(EMITS, OWN_STEP, "{0}", SLEEP))
+        Case(with_branch(EMITS, PRODUCE, SLEEP), [1, 1], repaired=with_branch(EMITS, PRODUCE, "{0}", SLEEP))
     ],
     "returns without reading the signal": [
         Case(CART, [], signals=[("add", "tea")], repaired=[*CART, "{0}"]),

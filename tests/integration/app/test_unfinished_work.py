@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 import pytest
 
-from tq import current
+from tq import Restarted, current
 from tq.app.steps.concurrency import emitters
 from tq.app.steps.run import in_progress
 
@@ -152,8 +152,10 @@ def test_a_call_that_nothing_awaits_parks_the_task(deploys):
 # Values that a branch emits beside a wait
 
 
-def relaying(values):
+def relaying(values, *, joins=False, may_lose=False):
     async def code(ctx):
+        if may_lose:
+            ctx.renamed("lost values", to="lost values")
         queue = asyncio.Queue()
 
         async def consume():
@@ -161,10 +163,13 @@ def relaying(values):
                 value = await queue.get()
                 await asyncio.sleep(0.01)
                 await ctx.aemit(value)
+                queue.task_done()
 
         consumer = asyncio.create_task(consume())
         try:
             await ctx.astep("produce", lambda: [queue.put_nowait(each) for each in values])
+            if joins:
+                await queue.join()
             await ctx.asleep("wait", "1h")
         finally:
             consumer.cancel()
@@ -182,10 +187,35 @@ def test_a_wait_lets_a_branch_emit_what_a_step_has_queued(tq_app, deploys):
 def test_a_branch_that_does_not_stop_emitting_parks_the_task(deploys):
     deploys.start(relaying(range(1_000)))
 
-    assert "sleep 'wait' ends the run while a branch is emitting" in deploys.cause
+    assert "sleep 'wait' ends a run while a branch is emitting" in deploys.cause
 
 
-def test_a_branch_that_emits_while_the_run_ends_parks_the_task(deploys):
+def test_lost_values_keep_the_task_parked_until_their_step_is_repeated(tq_app, deploys):
+    handle = deploys.start(relaying(range(60)))
+    tq_app.run_for("2h")
+    assert "while a branch is emitting" in deploys.cause
+
+    deploys.serve(relaying(range(60), joins=True))
+    tq_app.run_for("2h")
+    assert "--from-step" in deploys.cause
+
+    handle.retry(from_step="produce")
+    tq_app.finish(handle)
+    assert list(handle.stream())[-61:] == [Restarted(1), *range(60)]
+
+
+@pytest.mark.parametrize("is_parked_first", [False, True])
+def test_a_task_can_declare_that_it_goes_on_without_the_values(tq_app, deploys, is_parked_first):
+    handle = deploys.start(relaying(range(1_000), may_lose=not is_parked_first))
+    assert bool(deploys.cause) is is_parked_first
+
+    deploys.serve(relaying(range(1_000), may_lose=True))
+    tq_app.finish(handle)
+
+    assert 0 < len(list(handle.stream())) < 1_000
+
+
+def test_a_branch_that_emits_while_the_run_ends_parks_the_task(tq_app, deploys):
     async def code(ctx):
         may_emit = asyncio.Event()
 
@@ -202,6 +232,7 @@ def test_a_branch_that_emits_while_the_run_ends_parks_the_task(deploys):
             await asyncio.wait([consumer])
 
     deploys.start(code)
+    tq_app.run_for("2h")
 
     assert "queue.join()" in deploys.cause
 
