@@ -17,6 +17,7 @@ from tq.clock import sleep_interruptibly
 from tq.errors import PermissionDenied, TqError, Unsupported
 from tq.messages import CancelMany, Changed, CountTasks, Purge, RetryMany, TaskCounts, TaskFilter
 from tq.messages.filters import with_filter
+from tq.model.limits import MEASURED_TASKS_MAX
 from tq.model.task import COMPLETED
 
 if TYPE_CHECKING:
@@ -26,6 +27,9 @@ if TYPE_CHECKING:
 
 PACED_STEP_S = 0.1
 """How many seconds' worth of tasks one request changes, when --rate paces a bulk action."""
+_UNCOUNTED = (
+    f" In a workflow of over {MEASURED_TASKS_MAX} tasks, this leaves out the children that they have called."
+)
 
 Yes = Annotated[bool, typer.Option("--yes", help="Skip the confirmation.")]
 
@@ -170,4 +174,5 @@ def _describe_runs(tally: Tally, action: Action, *, is_exact: bool) -> str:
         matched=number(sum(run.matched for run in runs)),
         affected=bound + number(affected),
     )
-    return f" This reaches {workflows}: {effect}."
+    is_large = any(run.tasks > MEASURED_TASKS_MAX for run in runs)
+    return f" This reaches {workflows}: {effect}.{_UNCOUNTED if is_large else ''}"

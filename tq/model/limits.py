@@ -208,6 +208,8 @@ CHANGE_TASKS_MAX = 1_000
 
 Small steps let a caller show progress and stop.
 """
+MEASURED_TASKS_MAX = 500
+"""The most tasks of one workflow that are read to count them, which takes a few milliseconds."""
 FAILURES_MAX = 100
 HISTORY_MINUTES_MAX = 7 * 24 * 60
 RELEASES_MAX = 50

@@ -122,6 +122,13 @@ def test_one_retry_resumes_whole_runs_and_counts_each_root_cause(http, admin, se
     assert http.get("/stats").json()["propagated_count"] == 0
 
 
+def test_the_count_of_a_large_workflow_says_what_it_leaves_out(http, admin, monkeypatch):
+    monkeypatch.setattr("tq.admin.bulk.MEASURED_TASKS_MAX", 2)
+    failed_run(http)
+
+    assert "leaves out the children" in admin.run("retry-all", "--yes").errors
+
+
 def test_retrying_every_level_of_a_run_skips_none(http):
     run = failed_run(http)
     assert bulk(http, "retry", filter={"status": "dead_letter"}) == {

@@ -7,10 +7,8 @@ from tq.broker.machine.records import Member
 from tq.broker.machine.workflows.rows import Composite, Owner, WorkflowRows, is_being_deleted, owner_key
 from tq.broker.storage.store import Store
 from tq.broker.tables import KV_TABLE, Table
+from tq.model.limits import MEASURED_TASKS_MAX
 from tq.model.task import COMPLETED
-
-MEASURED_TASKS_MAX = 500
-"""The most tasks of one workflow that are read to count them, which takes a few milliseconds."""
 
 
 def workflow_rows(store: Store) -> WorkflowRows:

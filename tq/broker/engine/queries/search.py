@@ -12,7 +12,7 @@ from tq.broker.engine.queries.arguments import UnreadableArguments, find_argumen
 from tq.broker.engine.queries.filters import Candidate
 from tq.broker.engine.queries.pagination import STEP_QUEUE_TYPES, Query
 from tq.broker.engine.queries.run_effects import find_running, predict
-from tq.broker.engine.queries.runs import MEASURED_TASKS_MAX, measure_run
+from tq.broker.engine.queries.runs import measure_run
 from tq.broker.engine.queries.scan import Scan, Scanner
 from tq.broker.engine.queries.views import PageViews, ViewReader
 from tq.broker.machine.machine import Machine
@@ -30,7 +30,7 @@ from tq.messages import (
 )
 from tq.messages.search import check_grouping, counted_states
 from tq.model import ids
-from tq.model.limits import TEXT_CHARS_MAX
+from tq.model.limits import MEASURED_TASKS_MAX, TEXT_CHARS_MAX
 from tq.model.parsing import fit_key
 from tq.model.task import DEAD_LETTER, STATUS_OF_STATE, TaskView
 

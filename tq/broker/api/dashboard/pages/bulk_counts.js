@@ -12,6 +12,8 @@ import { toastError } from '../components/toast.js';
 /** @typedef {Map<string, string>} Ticked each task's status when it was ticked, by id */
 
 const IDS_MAX = 1_000;
+/** The broker reads at most this many tasks of one workflow to count them. */
+const MEASURED_TASKS_MAX = 500;
 
 /**
  * One part for each status. A ticked task matches only while it has the status that was shown.
@@ -109,7 +111,9 @@ export function effectNote(tally, verb, mayBeFewer = false) {
 export function reachNote({ runs }, effect) {
   if (runs.size === 0) return null;
   const text = `This reaches ${pluralize(runs.size, 'workflow')}: ${effect}.`;
-  return h('p', { 'data-test': 'reach' }, h('strong', null, text));
+  const isLarge = [...runs.values()].some((run) => run.tasks > MEASURED_TASKS_MAX);
+  const more = ` In a workflow of over ${MEASURED_TASKS_MAX} tasks, this leaves out the children that they have called.`;
+  return h('p', { 'data-test': 'reach' }, h('strong', null, text), isLarge ? more : null);
 }
 
 /** The warning about argument names that no task has, or nothing. @param {Tally} tally */
