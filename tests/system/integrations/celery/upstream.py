@@ -43,9 +43,8 @@ WIDENED = ("test_canvas.py", "test_group_chains.py", "test_tasks.py")
 REDIS_ONLY = re.compile(
     r"""(if not (?:manager\.)?app\.conf\.result_backend\.startswith\()\(?['"]redis['"].*:"""
 )
-DEFAULT_REDIS_PORT = "StrictRedis(host=os.environ.get('REDIS_HOST'))"
-"""How older suites connect. They must not reach whatever listens on the default port, and they block on Redis
-for longer than redis-py's default timeout."""
+DEFAULT_REDIS_TIMEOUT = "StrictRedis(host=host, port=port)"
+"""How the suite of 5.6 connects. It blocks on Redis for longer than redis-py's default timeout."""
 ISOLATED = re.compile(r"::test_basic_task$|test_trace_log_arguments|test_pidbox_reset")
 """These get a shard of their own, because other tests change the process's logging and worker state.
 
@@ -86,10 +85,10 @@ def fetch_source(release):
     suite = source / "t" / "integration"
     for path in filter(Path.exists, (suite / name for name in WIDENED)):
         path.write_text(REDIS_ONLY.sub(r"\1('redis', 'tq')):", path.read_text()))
-    conftest = suite / "conftest.py"
-    with_port = DEFAULT_REDIS_PORT.removesuffix(")") + ", port=os.environ['REDIS_PORT'], socket_timeout=None)"
-    conftest.write_text(conftest.read_text().replace(DEFAULT_REDIS_PORT, with_port))
-    if "REDIS_PORT" not in conftest.read_text() + (suite / "tasks.py").read_text():
+    tasks = suite / "tasks.py"
+    without_timeout = DEFAULT_REDIS_TIMEOUT.removesuffix(")") + ", socket_timeout=None)"
+    tasks.write_text(tasks.read_text().replace(DEFAULT_REDIS_TIMEOUT, without_timeout))
+    if "REDIS_PORT" not in tasks.read_text():
         sys.exit(f"{suite} does not read REDIS_PORT, so it would use a Redis that is not its own")
     return source
 
