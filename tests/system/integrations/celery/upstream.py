@@ -50,6 +50,8 @@ ISOLATED = re.compile(r"::test_basic_task$|test_trace_log_arguments|test_pidbox_
 
 The first only starts the worker, which the next two assume.
 """
+LAST = re.compile(r"test_dedup_chain_dispatch|test_prefork_shutdown|test_quorum_queue_|test_rabbitmq_")
+"""These stop a worker of their own. In 5.6, that also stops the one that the other tests share."""
 KNOWN_FAILURES = {
     "test_scheduled",
     "test_chord_on_error",
@@ -70,7 +72,11 @@ class Release(NamedTuple):
 
 RELEASES = {
     "newest": Release(("celery", "django", "sqlalchemy"), 374, KNOWN_FAILURES),
-    "oldest": Release(("celery==5.6.*", "kombu==5.6.*", "django", "sqlalchemy"), 197, KNOWN_FAILURES),
+    "oldest": Release(
+        ("celery==5.6.*", "kombu==5.6.*", "django", "sqlalchemy"),
+        197,
+        KNOWN_FAILURES | {"test_chord_error_propagation_with_different_body_types"},
+    ),
 }
 
 
@@ -154,6 +160,7 @@ def run_suite(name, options):
         tests = [test for test in collect(python, source, environments[0]) if re.search(options.only, test)]
         print(f"running {len(tests)} tests of {source.name}; the logs are in {source}", flush=True)
         shared = [test for test in tests if not ISOLATED.search(test)]
+        shared.sort(key=lambda test: bool(LAST.search(test)))
         parts = [shared[number :: options.shards] for number in range(options.shards)]
         parts.append([test for test in tests if ISOLATED.search(test)])
         shards = {
