@@ -50,8 +50,8 @@ ISOLATED = re.compile(r"::test_basic_task$|test_trace_log_arguments|test_pidbox_
 
 The first only starts the worker, which the next two assume.
 """
-LAST = re.compile(r"test_dedup_chain_dispatch|test_prefork_shutdown|test_quorum_queue_|test_rabbitmq_")
-"""These stop a worker of their own. In 5.6, that also stops the one that the other tests share."""
+OWN_WORKER = re.compile(r"test_dedup_chain_dispatch|test_prefork_shutdown|test_quorum_queue_|test_rabbitmq_")
+"""These get another shard, because 5.6 stops all the workers of a process with one global flag."""
 KNOWN_FAILURES = {
     "test_scheduled",
     "test_chord_on_error",
@@ -155,14 +155,13 @@ def run_suite(name, options):
     environment = sdk_environment(BUILD / name, *release.packages, *TEST_PACKAGES, extras=["celery"])
     python, source = environment.python, fetch_source(environment.versions()["celery"])
     with stop_on_signals(), ExitStack() as stack:
-        environments = [start_servers(stack, python) for _ in range(options.shards + 1)]
+        environments = [start_servers(stack, python) for _ in range(options.shards + 2)]
         environments[-1]["WORKER_LOGLEVEL"] = "INFO"
         tests = [test for test in collect(python, source, environments[0]) if re.search(options.only, test)]
         print(f"running {len(tests)} tests of {source.name}; the logs are in {source}", flush=True)
-        shared = [test for test in tests if not ISOLATED.search(test)]
-        shared.sort(key=lambda test: bool(LAST.search(test)))
+        shared = [test for test in tests if not (OWN_WORKER.search(test) or ISOLATED.search(test))]
         parts = [shared[number :: options.shards] for number in range(options.shards)]
-        parts.append([test for test in tests if ISOLATED.search(test)])
+        parts += [list(filter(pattern.search, tests)) for pattern in (OWN_WORKER, ISOLATED)]
         shards = {
             number: stack.enter_context(start_shard(python, source, environments[number], number, part))
             for number, part in enumerate(parts)
