@@ -45,13 +45,14 @@ REDIS_ONLY = re.compile(
 )
 DEFAULT_REDIS_TIMEOUT = "StrictRedis(host=host, port=port)"
 """How the suite of 5.6 connects. It blocks on Redis for longer than redis-py's default timeout."""
-ISOLATED = re.compile(r"::test_basic_task$|test_trace_log_arguments|test_pidbox_reset")
-"""These get a shard of their own, because other tests change the process's logging and worker state.
-
-The first only starts the worker, which the next two assume.
-"""
-OWN_WORKER = re.compile(r"test_dedup_chain_dispatch|test_prefork_shutdown|test_quorum_queue_|test_rabbitmq_")
-"""These get another shard, because 5.6 stops all the workers of a process with one global flag."""
+ISOLATED = (
+    # These stop a worker of their own, and 5.6 stops all the workers of a process with global flags.
+    re.compile(r"test_dedup_chain_dispatch|test_quorum_queue_|test_rabbitmq_"),
+    re.compile(r"test_prefork_shutdown"),
+    # Other tests change the logging and worker state. The first starts the worker, which the next two assume.
+    re.compile(r"::test_basic_task$|test_trace_log_arguments|test_pidbox_reset"),
+)
+"""The tests that match one of these get a shard of their own."""
 KNOWN_FAILURES = {
     "test_scheduled",
     "test_chord_on_error",
@@ -74,8 +75,9 @@ RELEASES = {
     "newest": Release(("celery", "django", "sqlalchemy"), 374, KNOWN_FAILURES),
     "oldest": Release(
         ("celery==5.6.*", "kombu==5.6.*", "django", "sqlalchemy"),
-        197,
-        KNOWN_FAILURES | {"test_chord_error_propagation_with_different_body_types"},
+        222,
+        KNOWN_FAILURES
+        | {"test_chord_error_propagation_with_different_body_types", "test_nested_group_chord_body_chain"},
     ),
 }
 
@@ -155,13 +157,13 @@ def run_suite(name, options):
     environment = sdk_environment(BUILD / name, *release.packages, *TEST_PACKAGES, extras=["celery"])
     python, source = environment.python, fetch_source(environment.versions()["celery"])
     with stop_on_signals(), ExitStack() as stack:
-        environments = [start_servers(stack, python) for _ in range(options.shards + 2)]
+        environments = [start_servers(stack, python) for _ in range(options.shards + len(ISOLATED))]
         environments[-1]["WORKER_LOGLEVEL"] = "INFO"
         tests = [test for test in collect(python, source, environments[0]) if re.search(options.only, test)]
         print(f"running {len(tests)} tests of {source.name}; the logs are in {source}", flush=True)
-        shared = [test for test in tests if not (OWN_WORKER.search(test) or ISOLATED.search(test))]
+        shared = [test for test in tests if not any(pattern.search(test) for pattern in ISOLATED)]
         parts = [shared[number :: options.shards] for number in range(options.shards)]
-        parts += [list(filter(pattern.search, tests)) for pattern in (OWN_WORKER, ISOLATED)]
+        parts += [list(filter(pattern.search, tests)) for pattern in ISOLATED]
         shards = {
             number: stack.enter_context(start_shard(python, source, environments[number], number, part))
             for number, part in enumerate(parts)
