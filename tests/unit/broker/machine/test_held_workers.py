@@ -296,6 +296,38 @@ def test_bad_input_costs_no_throughput(share):
     assert it.elapsed_ms <= it.runs.total() * 10 / 3 + 1_500
 
 
+def test_first_attempts_that_fail_on_every_worker_hold_nobody():
+    rng, it = random.Random(1), Fleet(is_checked=False)
+    for name in "ab":
+        it.add(name, lambda task: (5, REFUSED if task.attempts == 1 else {}), 8)
+    for _ in range(300):
+        it.send(retry=RetryPolicy(FIXED, 1_000, jitter_permille=0))
+        it.run(rng.randint(1, 2_000))
+    it.run()
+
+    assert (it.ends, it.holds) == ((300, 0), {})
+
+
+@pytest.mark.parametrize(("max_retries", "retries_of_bad"), [(1, 0), (3, 1)])
+def test_beside_one_that_fails_now_and_then_a_broken_worker_gets_one_retry(max_retries, retries_of_bad):
+    attempts = []
+
+    def bad(task):
+        attempts.append(task.attempts)
+        return broken(task)
+
+    it = Fleet()
+    it.add("good", lambda task: (5, REFUSED if it.runs["good"] == 0 else {}), 1)
+    it.send(retry=AT_ONCE)
+    it.run()
+    it.add("bad", bad, 3)
+    it.send(4, max_retries=max_retries, retry=RetryPolicy(FIXED, 1_000))
+    it.run()
+
+    assert it.ends == (5, 0)
+    assert sum(each > 1 for each in attempts) == retries_of_bad
+
+
 def test_fast_failures_beside_slow_successes_hold_nobody():
     it = Fleet()
     it.add("good", takes(5_000), 1)

@@ -10,7 +10,7 @@ from typing import TypeAlias
 
 from tq.broker.machine.handlers.prefetch import is_near_crash_limit
 from tq.broker.machine.outliers import rule
-from tq.broker.machine.outliers.tracking import has_outlasted, offering_sessions
+from tq.broker.machine.outliers.tracking import has_failed, has_outlasted, offering_sessions
 from tq.broker.machine.ready_queue import ReadyQueue
 from tq.broker.machine.records import STARTED, LiveTask
 from tq.broker.machine.sessions import Session
@@ -105,7 +105,18 @@ class Placement:
         """Return a free session with fewer failures if the task is a retry, or else the given one."""
         if self.is_held(session, task) or not self._is_retry(task):
             return session
-        return self._standings_of(task).find_better(session, is_free=True) or session
+        better = self._standings_of(task).find_better(session, is_free=True)
+        return session if better is None or self._may_recover(session, better, task) else better
+
+    def _may_recover(self, session: Session, better: Session, task: LiveTask) -> bool:
+        """Whether a failing worker keeps a retry, because first attempts may be what fails everywhere.
+
+        If the others got all the retries, it would never have a success, and so be held.
+        """
+        number = task.policy.queue_type.number
+        record, other = (self._table.get(number, each.session_id) for each in (session, better))
+        is_tested = record.has_failed_retry or record.retrier == rule.BY_SENDER
+        return other.usual_failures > 0 and not (is_tested or self._may_be_last(task))
 
     def must_wait(self, session: Session, task: LiveTask) -> bool:
         """Whether this is a task's last retry, and a worker with a better record could run it."""
@@ -145,10 +156,10 @@ class Placement:
         return record.retrier != rule.NEVER and not self._may_be_last(task)
 
     def _is_retry(self, task: LiveTask) -> bool:
-        number, counters = task.policy.queue_type.number, task.counters
+        number = task.policy.queue_type.number
         if number not in self._table.failing or (task.extras is not None and task.extras.parking is not None):
             return False  # a parked task chooses its worker by code
-        return bool(counters.errors or counters.timeouts or counters.crashes) or self._is_resent(task)
+        return has_failed(task) or self._is_resent(task)
 
     def _may_be_last(self, task: LiveTask) -> bool:
         failures = task.counters.errors + task.counters.timeouts

@@ -59,6 +59,8 @@ class Record(NamedTuple):
     """The id of the task that the held worker last got as a probe."""
     alone_until_ms: int = 0
     """When a worker's hold ends because no other serves its task type, or 0 while another does."""
+    has_failed_retry: bool = False
+    """Whether the present run of failures includes an attempt that was not a task's first."""
 
     @property
     def is_held(self) -> bool:
@@ -74,6 +76,7 @@ class Failure(NamedTuple):
     retrier: int
     started_ms: int
     ended_ms: int
+    is_retry: bool = False
 
 
 def after_failure(record: Record, failure: Failure) -> Record:
@@ -84,6 +87,7 @@ def after_failure(record: Record, failure: Failure) -> Record:
         retrier=max(record.retrier, failure.retrier),
         failed_ms=failure.ended_ms,
         failed_after_ms=failure.ended_ms - failure.started_ms,
+        has_failed_retry=record.has_failed_retry or failure.is_retry,
         error=error,
         votes=record.votes + (1 if error == failure.error else -1),
     )

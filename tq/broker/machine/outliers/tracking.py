@@ -33,6 +33,11 @@ def retrier_of(task: LiveTask, item: SettleItem) -> int | None:
     return None
 
 
+def has_failed(task: LiveTask) -> bool:
+    counters = task.counters
+    return bool(counters.errors or counters.timeouts or counters.crashes)
+
+
 def note_failure(state: MachineState, task: LiveTask, lease: Lease, retrier: int, error: str) -> None:
     """Count a failed attempt against its worker. error: one line."""
     table, number, session_id = state.outliers, task.policy.queue_type.number, lease.session_id
@@ -43,7 +48,7 @@ def note_failure(state: MachineState, task: LiveTask, lease: Lease, retrier: int
     )  # it may have registered again
     if state.version < HELD_WORKERS_VERSION or is_full or not is_served:
         return
-    failure = rule.Failure(task.task_id, error, retrier, lease.started_ms, state.clock_ms)
+    failure = rule.Failure(task.task_id, error, retrier, lease.started_ms, state.clock_ms, has_failed(task))
     table.put(number, session_id, record := rule.after_failure(record, failure))
     if record.failures >= rule.FAILURES_MIN or table.held:
         tokens = table.unjudged.setdefault(number, {})
