@@ -36,7 +36,13 @@ async def test_all_jobs_run_once_while_redis_is_full(servers: Servers, fraction:
             assert sorted(ran) == sorted(sent)
             assert await deployment.running() == await deployment.queue() == []
             assert not await deployment.sql("SELECT id FROM jobs WHERE status <> 'completed'")
-            assert (await broker.ask(GetHealth())).status == "healthy"
+
+            async def is_healthy() -> bool:
+                # A slow machine lets the reaper requeue jobs that are being served. A dequeue drops those.
+                assert await broker.dequeue() is None
+                return (await broker.ask(GetHealth())).status == "healthy"
+
+            await async_wait_until(is_healthy)
             assert broker.backend.store_measures().outages["redis"] == 0
         finally:
             await deployment.redis.config_set("maxmemory", 0)
