@@ -8,6 +8,7 @@ from tq.messages import GetProfile
 
 JOBS = """
     import asyncio, json, threading
+    from tq import Snooze
 
     KEPT = []
     work = threading.Event().wait
@@ -29,6 +30,8 @@ JOBS = """
     def leak():
         KEPT.append(json.loads(json.dumps("x" * 50_000)))
         work(0.02)
+        open("leaked", "w").close()
+        return Snooze(0)  # a backlog could run out before the profile
 
     app.task(name="jobs.thread")(report)
     app.task(name="jobs.child", kind="process")(report)
@@ -71,7 +74,9 @@ def test_a_profile_of_time_finds_the_slowest_line(project, name):
 def test_a_profile_of_memory_names_the_leak_and_no_slow_task(project, name):
     project.write(JOBS)
     project.start("--concurrency", "3")
-    keep_busy(project, name, 600)
+    for _ in range(2):
+        project.send(name)
+    wait_until((project.directory / "leaked").exists)
     project.send("innocent", priority=9)
 
     profile = project.client.call(GetProfile(is_memory=True, wait_ms=3_000))
