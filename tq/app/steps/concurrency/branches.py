@@ -72,6 +72,6 @@ class Branches:
 
 
 def can_any_go_on(branches: Collection[asyncio.Task[Any]], handler_id: int) -> bool:
-    """Whether one of these branches, or a task that it awaits, can progress without another task's help."""
+    """Whether any of `branches`, or a task that a branch awaits, can progress without another's help."""
     family = find_family(branches, handler_id)
     return any(not awaiting.needs_other_task and id(task) != handler_id for task, awaiting in family.items())
