@@ -258,11 +258,125 @@ def test_a_manual_retry_does_not_ship_a_refunded_order(tq_app, deploys, effects,
     assert effects[3:] == ["charge", "ship"]
 
 
-def test_a_snooze_that_gather_returns_and_the_task_ignores_is_reported(tq_app, deploys, effects, warnings):
-    async def order(ctx):
-        pages = [ctx.astep("bad", effects.failing, 1, Snooze(60)), ctx.astep("good", int, 2)]
-        results = await asyncio.gather(*pages, return_exceptions=True)
-        return [each for each in results if isinstance(each, int)]
+# A Snooze that `gather` returns as a result
 
-    assert tq_app.finish(deploys.start(order)) == [2]
+
+class Pages:
+    """An API whose second page is rate-limited once."""
+
+    def __init__(self):
+        self.asked = []
+
+    def fetch(self, number):
+        self.asked.append(number)
+        if number == 1 and self.asked.count(1) == 1:
+            raise Snooze(60)
+        if number == 3:
+            raise ValueError("a bad page")
+        return number
+
+    async def gather(self, ctx):
+        steps = (ctx.astep(f"page {number}", self.fetch, number) for number in range(4))
+        return await asyncio.gather(*steps, return_exceptions=True)
+
+    async def good(self, ctx):
+        return [each for each in await self.gather(ctx) if isinstance(each, int)]
+
+
+async def returning(ctx, pages):
+    return await pages.good(ctx)
+
+
+async def storing(ctx, pages):
+    return await ctx.astep("store", list, await pages.good(ctx))
+
+
+async def sleeping(ctx, pages):
+    good = await pages.good(ctx)
+    await ctx.asleep("later", "1h")
+    return good
+
+
+async def inside_a_step(ctx, pages):
+    return await ctx.astep("import", pages.good, ctx)
+
+
+async def inside_a_branch(ctx, pages):
+    return await ctx.astep("store", list, await asyncio.create_task(pages.good(ctx)))
+
+
+async def below_a_task_group(ctx, pages):
+    async def page(number):
+        async with asyncio.TaskGroup() as group:
+            task = group.create_task(ctx.astep(f"page {number}", pages.fetch, number))
+        return task.result()
+
+    results = await asyncio.gather(*map(page, range(4)), return_exceptions=True)
+    return [each for each in results if isinstance(each, int)]
+
+
+@pytest.mark.parametrize(
+    "code", [returning, storing, sleeping, inside_a_step, inside_a_branch, below_a_task_group]
+)
+def test_a_gather_that_skips_bad_pages_does_not_skip_a_snoozed_one(tq_app, deploys, warnings, code):
+    pages = Pages()
+
+    async def order(ctx):
+        return await code(ctx, pages)
+
+    assert tq_app.finish(deploys.start(order)) == [0, 1, 2]
+    assert [pages.asked.count(number) for number in range(3)] == [1, 2, 1]
+    assert not warnings("outcome_caught")
+
+
+def test_a_blocking_task_does_not_skip_a_snoozed_page_either(tq_app, deploys):
+    pages = Pages()
+
+    async def main(ctx):
+        try:
+            return await pages.good(ctx)
+        finally:
+            await tq_app.aclose()
+
+    assert tq_app.finish(deploys.start(lambda ctx: asyncio.run(main(ctx)))) == [0, 1, 2]
+
+
+def test_code_that_raises_and_catches_a_gathered_snooze_goes_on(tq_app, deploys):
+    pages = Pages()
+
+    async def order(ctx):
+        try:
+            raise (await pages.gather(ctx))[1]
+        except Snooze:
+            pass
+        return await ctx.astep("fallback", str, "cached")
+
+    assert tq_app.finish(deploys.start(order)) == "cached"
+    assert pages.asked.count(1) == 1
+
+
+def test_a_gathered_snooze_does_not_replace_a_cleanup_step(tq_app, deploys, effects):
+    pages = Pages()
+
+    async def order(ctx):
+        try:
+            await pages.gather(ctx)
+            raise Fatal("called off")
+        finally:
+            await ctx.astep("unlock", effects, "unlock")
+
+    with pytest.raises(TaskFailed, match="called off"):
+        tq_app.finish(deploys.start(order))
+    assert effects == ["unlock"] and pages.asked.count(1) == 1
+
+
+def test_a_snooze_of_a_branch_that_the_task_passes_over_is_reported(tq_app, deploys, warnings):
+    pages = Pages()
+
+    async def order(ctx):
+        rivals = [asyncio.create_task(ctx.astep(f"page {n}", pages.fetch, n)) for n in (1, 2)]
+        await asyncio.wait(rivals)
+        return next(each.result() for each in rivals if not each.exception())
+
+    assert tq_app.finish(deploys.start(order)) == 2
     assert "raised Snooze in a branch" in warnings("outcome_caught")[0]
