@@ -184,6 +184,104 @@ def test_a_wait_lets_a_branch_emit_what_a_step_has_queued(tq_app, deploys):
     assert list(handle.stream()) == [0, 1, 2, 3, 4]
 
 
+class Relay:
+    """Emits what `fill` has queued, with pauses that are longer than a run allows without a queue."""
+
+    def __init__(self, count):
+        self.queue = asyncio.Queue()
+        self.count = count
+
+    def fill(self):
+        fill(self.queue, self.count)
+
+    async def run(self, ctx, *step):
+        consumer = asyncio.create_task(self.consume(ctx))
+        try:
+            await ctx.astep("produce", *step)
+            await ctx.asleep("wait", "1h")
+        finally:
+            consumer.cancel()
+
+    async def consume(self, ctx):
+        while True:
+            value = await self.queue.get()
+            await asyncio.sleep(0.1)
+            await ctx.aemit(value)
+
+
+@dataclass
+class Holder:
+    queue: asyncio.Queue
+
+
+def fill(queue, count):
+    for number in range(count):
+        queue.put_nowait(number)
+
+
+def capturing(queue, count):
+    return (lambda: fill(queue, count),)
+
+
+@pytest.fixture
+def short_pauses(monkeypatch):
+    monkeypatch.setattr(emitters, "FIRST_VALUE_SECONDS", 0.01)
+    monkeypatch.setattr(emitters, "NEXT_VALUE_SECONDS", 0.01)
+
+
+@pytest.mark.parametrize(
+    ("count", "step"),
+    [
+        (1, lambda relay: (relay.queue.put_nowait, 0)),
+        (3, lambda relay: (fill, relay.queue, 3)),
+        (3, lambda relay: capturing(relay.queue, 3)),
+        (3, lambda relay: (relay.fill,)),
+        (3, lambda relay: (lambda holder: fill(holder.queue, 3), Holder(relay.queue))),
+    ],
+)
+def test_a_wait_lets_a_slow_branch_empty_the_queue_of_a_step(
+    tq_app, deploys, monkeypatch, short_pauses, count, step
+):
+    monkeypatch.setattr(emitters, "LINGER_SECONDS_MAX", 10)
+
+    async def code(ctx):
+        relay = Relay(count)
+        await relay.run(ctx, *step(relay))
+
+    handle = deploys.start(code)
+    tq_app.finish(handle)
+
+    assert list(handle.stream()) == list(range(count))
+
+
+def test_a_slow_branch_that_leaves_values_in_the_queue_of_a_step_parks_the_task(deploys, short_pauses):
+    async def code(ctx):
+        relay = Relay(100)
+        await relay.run(ctx, relay.fill)
+
+    deploys.start(code)
+
+    assert "sleep 'wait' ends a run while a branch is emitting" in deploys.cause
+
+
+def test_a_slow_heartbeat_beside_an_empty_queue_does_not_park_the_task(tq_app, deploys, short_pauses):
+    async def code(ctx):
+        async def beat():
+            while True:
+                await asyncio.sleep(0.05)
+                await ctx.aemit("working")
+
+        heartbeat = asyncio.create_task(beat())
+        try:
+            await ctx.astep("produce", fill, asyncio.Queue(), 0)
+            await ctx.asleep("wait", "1h")
+        finally:
+            heartbeat.cancel()
+        return "done"
+
+    assert tq_app.finish(deploys.start(code)) == "done"
+
+
 def test_a_branch_that_does_not_stop_emitting_parks_the_task(deploys):
     deploys.start(relaying(range(1_000)))
 

@@ -1,5 +1,10 @@
 """Delays the end of a run while branches are still emitting values that a step has queued for them."""
 
+from collections.abc import Sequence
+from weakref import WeakValueDictionary
+
+from tq.app.steps.inputs.given import AnyQueue
+
 FIRST_VALUE_SECONDS = 0.25
 """How long the end of a run is delayed for a busy branch to emit its first value."""
 NEXT_VALUE_SECONDS = 1.0
@@ -12,6 +17,7 @@ class Emitters:
     """Decides how long a run stays open for branches that emit values outside steps.
 
     A step may have queued those values. A replay skips the step, so any that are left would be lost.
+    If a step had a queue, a branch may take any time for each of its values. Otherwise it must keep a pace.
 
     is_cut_off: a branch was still emitting when its time ran out.
     """
@@ -23,13 +29,24 @@ class Emitters:
         self._has_new_value = False
         self._began_s: float | None = None
         self._ends_s = 0.0
+        self._queues: WeakValueDictionary[int, AnyQueue] | None = None
+        self._may_have_queued = False
+        self._expects_value = False
 
-    def on_step_called(self) -> None:
+    def on_step_called(self, queues: Sequence[AnyQueue]) -> None:
         self._has_step_run = True
         self._began_s = None
+        if queues:
+            self._queues = self._queues or WeakValueDictionary()
+            self._queues.update({id(each): each for each in queues})
+            self._may_have_queued = True
 
     def on_value(self) -> None:
         self._has_emitted = self._has_new_value = True
+        self._expects_value = self._has_backlog()
+
+    def _has_backlog(self) -> bool:
+        return self._queues is not None and not all(each.empty() for each in self._queues.values())
 
     def may_finish(self, now_s: float) -> bool:
         """Whether to keep the run open a little longer, so that a busy branch can finish emitting."""
@@ -39,6 +56,10 @@ class Emitters:
             self._ends_s = now_s + (NEXT_VALUE_SECONDS if self._has_emitted else FIRST_VALUE_SECONDS)
         if self._began_s is None:
             self._began_s = now_s
-        self.is_cut_off = self._has_new_value and now_s - self._began_s > LINGER_SECONDS_MAX
+        if self._may_have_queued:  # a branch may hold the last value, although the queue is empty
+            self._may_have_queued = False
+            self._expects_value = True
+        is_overdue = now_s - self._began_s > LINGER_SECONDS_MAX
+        self.is_cut_off = is_overdue and (self._has_new_value or (self._has_emitted and self._has_backlog()))
         self._has_new_value = False
-        return now_s < self._ends_s and not self.is_cut_off
+        return (now_s < self._ends_s or (self._expects_value and not is_overdue)) and not self.is_cut_off

@@ -44,7 +44,7 @@ class GatheredSnoozes:
 
     def on_step_failed(self, key: Key, error: BaseException) -> None:
         """Note a step's failure, in the branch that is about to get it."""
-        # 0.10.0 saved a Snooze as an Exception, and its task may have gone far beyond it.
+        # A Snooze that is also an Exception, as in `old_data`, is meant to be caught.
         if isinstance(error, Exception) or not isinstance(branch := current_runner(), asyncio.Task):
             return
         route = [branch, *tasks_above(branch, self._handler_id)] if id(branch) != self._handler_id else []

@@ -1,6 +1,8 @@
 """Lists the values that a step's function or a task gets, by the names of parameters and variables."""
 
+import asyncio
 import inspect
+import queue
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from functools import lru_cache, partial
@@ -12,7 +14,7 @@ import msgpack
 
 from tq.app.steps.inputs import shapes
 from tq.app.steps.inputs.lasting import Lasting
-from tq.app.steps.inputs.shapes import CELL, FUNCTION, MUTABLE, OPAQUE, SIMPLE_TYPES, shape_of
+from tq.app.steps.inputs.shapes import CELL, FUNCTION, MUTABLE, OPAQUE, RECORD, SIMPLE_TYPES, shape_of
 from tq.app.steps.saved.digests import CALLS_MAX, PAYLOAD_BYTES_MAX
 from tq.app.tasks.definition import Definition
 from tq.app.tasks.workflows import Workflow, calls_of
@@ -28,6 +30,9 @@ TASKS = "its tasks' arguments"
 SUPPLIED_ARGUMENTS = "_tq_supplied_arguments"
 """The name of the attribute in which a wrapper says how many leading arguments it passes itself."""
 _NO_DEFAULTS: Mapping[str, object] = {}
+_QUEUES = (asyncio.Queue, queue.Queue, queue.SimpleQueue)
+
+type AnyQueue = asyncio.Queue[Any] | queue.Queue[Any] | queue.SimpleQueue[Any]
 
 
 class Inputs(NamedTuple):
@@ -36,11 +41,13 @@ class Inputs(NamedTuple):
     arguments: those that the code passes, by parameter. They are also compared after a deploy.
     captured: those of a partial, a bound method or a closure. A closure's values are in their cells.
     defaults: those of the parameters.
+    queues: those among these values, or in the attributes of a record or of a method's object.
     """
 
     arguments: dict[str, Any]
     captured: Mapping[str, Any] = _NO_DEFAULTS
     defaults: Mapping[str, object] = _NO_DEFAULTS
+    queues: Sequence[AnyQueue] = ()
 
 
 class StoredRecord(dict[str, Any]):
@@ -76,9 +83,11 @@ def of_function(
                 collector.add(name, fixed[name])
         collector.add_function(inner, passed={*arguments, *fixed})
     for value in arguments.values():
-        if shape_of(type(value)) is FUNCTION:
+        if (shape := shape_of(type(value))) is FUNCTION:
             collector.add_function(value)
-    return Inputs(arguments, collector.captured, defaults)
+        elif shape is OPAQUE or shape is RECORD:
+            collector.add_queues(value, shape)
+    return Inputs(arguments, collector.captured, defaults, collector.queues)
 
 
 def of_workflow(workflow: Workflow[Any]) -> Inputs:
@@ -157,6 +166,7 @@ class _Collector:
 
     def __init__(self, lasting: Callable[[], Lasting], arguments: Mapping[str, object]) -> None:
         self.captured: dict[str, Any] = {}
+        self.queues: list[AnyQueue] = []
         self._arguments = arguments
         self._lasting = lasting
         self._functions: set[int] = set()
@@ -164,11 +174,17 @@ class _Collector:
     def add(self, name: str, value: Any) -> None:
         held = shapes.contents_of(value, CELL).get("") if type(value) is CellType else value
         shape = shape_of(type(held))
+        self.add_queues(held, shape)
         if shape is FUNCTION:
             self.add_function(held)
         elif shape is not OPAQUE:
             while name in self._arguments or self.captured.setdefault(name, value) is not value:
                 name = f"_{name}"
+
+    def add_queues(self, value: Any, shape: str) -> None:
+        self.queues += _queues_among(
+            value, *(shapes.attributes_of(value).values() if shape is RECORD else ())
+        )
 
     def add_function(self, function: Any, passed: Any = ()) -> None:
         """Add what a function has captured. passed: the parameters whose defaults are not used."""
@@ -188,6 +204,10 @@ class _Collector:
             owner = getattr(function, "__self__", None) if shape_of(type(function)) is FUNCTION else function
             if shape_of(type(owner)) in (*MUTABLE, shapes.TUPLE):
                 self.add("self", owner)
+            elif type(function) is MethodType:
+                self.queues += _queues_among(owner, *getattr(owner, "__dict__", _NO_DEFAULTS).values())
+            else:
+                self.queues += _queues_among(owner)
 
     def _add_closure(self, function: FunctionType, passed: Any) -> None:
         if shapes.is_internal(function.__globals__.get("__name__")):
@@ -206,6 +226,10 @@ class _Collector:
         for name, value in defaults.items():
             if name not in passed:
                 self.add(name, value)
+
+
+def _queues_among(*values: Any) -> list[AnyQueue]:
+    return [each for each in values if issubclass(type(each), _QUEUES)]
 
 
 def _arguments_of(definition: Definition, payload: bytes) -> dict[str, Any]:
