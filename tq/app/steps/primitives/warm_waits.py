@@ -37,7 +37,8 @@ _UNSUITABLE = (
 _UNCOMMITTED = "it waits with uncommitted database writes; commit them before each wait"
 _NO_SLOT = "the worker has no slot to spare; raise its concurrency"
 _NOT_HELD = (
-    "it has a rate or a breaker, other tasks want its place under a concurrency limit, or they need its slot"
+    "it has a rate or a breaker, other tasks want its place under a concurrency limit or need its slot, or"
+    " the cluster has yet to finish an upgrade"
 )
 
 

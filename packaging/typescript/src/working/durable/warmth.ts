@@ -19,7 +19,8 @@ const SLOW_REPLAY_MS = 50;
 const UNSUITABLE = "its wait is inside a step, or has an abort signal";
 const NO_SLOT = "the worker has no slot to spare; raise its concurrency";
 const NOT_HELD =
-  "it has a rate or a breaker, other tasks want its place under a concurrency limit, or they need its slot";
+  "it has a rate or a breaker, other tasks want its place under a concurrency limit or need its slot, or" +
+  " the cluster has yet to finish an upgrade";
 
 export class Warmth {
   #hold: HoldWait | undefined;
