@@ -109,7 +109,6 @@ async def _run_async(app: App, definition: Definition, context: RunningTask, pay
             call = partial(_asnooze_if_suspended, _refusing_repeats(call, context), context)
             call = wrap_async(app._async_middleware, call, context)
         value = await call()
-        _raise_gathered_snooze(context, value)
         result = _suspended(context) or result_from_value(definition, value)
         if context.may_have_branches and result.cause == DONE:
             await _let_branches_begin(context)
@@ -134,11 +133,6 @@ async def _run_async(app: App, definition: Definition, context: RunningTask, pay
         is_final = _is_final(_unless_repeating(steps, error, result), definition, context)
         await steps.afinish(error, is_final=is_final)
         return _parked(steps, _unless_repeating(steps, error, result))
-
-
-def _raise_gathered_snooze(context: RunningTask, value: object) -> None:
-    if context.steps is not None and not isinstance(value, Snooze):
-        context.steps.raise_gathered_snooze()
 
 
 async def _let_branches_begin(context: RunningTask) -> None:
@@ -200,7 +194,6 @@ def _run_sync(
             call = partial(_snooze_if_suspended, _refusing_repeats(call, context), context)
             call = wrap_sync(app._sync_middleware, call, context)
         value = call()
-        _raise_gathered_snooze(context, value)
         result = _suspended(context) or result_from_value(definition, value)
         if (steps := _steps_of(context)) is not None:
             steps.finish(value if isinstance(value, Snooze) else None)

@@ -210,6 +210,14 @@ def test_a_task_that_a_failure_would_end_is_no_probe(handler):
     assert it.ends[1] == it.runs["bad"] <= 12
 
 
+def test_a_probe_leaves_a_retry_two_attempts():
+    it = with_one_held(healthy_ms=HOUR_MS, total=8)
+    it.run(600_000)
+
+    failures = [task.counters.errors for task in it.machine.state.live_tasks.values()]
+    assert max(failures) == 2
+
+
 def test_a_framework_that_sends_retries_itself_gets_only_first_attempts_as_probes():
     it = with_one_held(handler=lambda task: (5, RESENT), total=8, healthy_ms=200, max_retries=0)
     it.send(20, max_retries=0, metadata={"first": "1"})

@@ -19,7 +19,6 @@ from tq.app.steps.concurrency.failure_tracker import (
     members,
     origins,
 )
-from tq.app.steps.concurrency.gathered_snoozes import GatheredSnoozes
 from tq.app.steps.deadlines import elapsed_ms
 from tq.app.steps.exchanges import Exchange, request
 from tq.app.steps.inputs.edits import Changes
@@ -67,8 +66,7 @@ class Failures:
     The caller must run only one of its exchanges at a time.
     """
 
-    def __init__(self, replay: Replay, tracker: FailureTracker, handler_id: int) -> None:
-        self.gathered = GatheredSnoozes(handler_id)
+    def __init__(self, replay: Replay, tracker: FailureTracker) -> None:
         self.unsaved: dict[Key, _Failure] = {}
         self.has_withdrawn = False
         self._saved: dict[Key, _Failure] = {}
@@ -102,7 +100,6 @@ class Failures:
         """
         failure = _Failure(key, self._tracker.raised(error), function=function, began_s=began_s)
         failure.position, failure.emitted_count = position, emitted_count
-        self.gathered.on_step_failed(key, error)
         encryption = self._replay.values.encryption
         # The message repeats the exception's arguments.
         message = mask_urls(safe_text(replay_as)) if encryption is None else ""
@@ -168,7 +165,7 @@ class Failures:
                 self._replay.warn(
                     "outcome_caught",
                     f"{failure.key} raised Snooze in a branch, and the task went on, so it has no effect;"
-                    " await that branch, so that the exception leaves the task",
+                    " after gather(return_exceptions=True), raise a result that is a tq.Snooze",
                 )
 
     def note_returned(self, key: Key) -> None:
@@ -191,7 +188,6 @@ class Failures:
         unpack = partial(unpack_exception, given=given)
         error: BaseException = self._replay.values.read(key, step, types, unpack)
         self._saved[key] = self._first_raised[id(error)] = _Failure(key, self._tracker.raised(error))
-        self.gathered.on_step_failed(key, error)
         return error
 
     def save(self, scope: str = "") -> Exchange[None]:
@@ -333,7 +329,6 @@ class Failures:
         self._last_raised.clear()
         self._unsaved_results.clear()
         self._repeated_results.clear()
-        self.gathered.forget()
 
     @property
     def is_empty(self) -> bool:

@@ -153,7 +153,8 @@ class Placement:
             return False
         if record.retrier == rule.BY_SENDER:
             return not (_may_be_resent(task) or is_near_crash_limit(task, within=1))
-        return record.retrier != rule.NEVER and not self._may_be_last(task)
+        # A retry that fails as a probe must have two attempts left, since a healthy worker may fail one too.
+        return record.retrier != rule.NEVER and not self._may_be_last(task, within=int(has_failed(task)))
 
     def _is_retry(self, task: LiveTask) -> bool:
         number = task.policy.queue_type.number
@@ -161,9 +162,9 @@ class Placement:
             return False  # a parked task chooses its worker by code
         return has_failed(task) or self._is_resent(task)
 
-    def _may_be_last(self, task: LiveTask) -> bool:
+    def _may_be_last(self, task: LiveTask, *, within: int = 0) -> bool:
         failures = task.counters.errors + task.counters.timeouts
-        return failures >= task.policy.max_retries or is_near_crash_limit(task, within=1)
+        return failures + within >= task.policy.max_retries or is_near_crash_limit(task, within=1)
 
     def _is_resent(self, task: LiveTask) -> bool:
         if not _may_be_resent(task):
