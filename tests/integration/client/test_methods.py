@@ -92,6 +92,16 @@ def test_wait_past_its_timeout_raises_timeout_error_and_may_be_repeated(flavour:
         assert client.wait_for_result(task_id, timeout=10) == b"late"
 
 
+def test_a_wait_with_a_timeout_of_zero_returns_the_results_that_are_there(flavour: str) -> None:
+    with FakeBroker() as broker, ClientDriver(flavour, broker.address) as client:
+        first, second = client.submit_task("mail"), client.submit_task("mail")
+        broker.finish(ids.from_text(first), result=b"sent")
+
+        assert client.wait_for_result(first, timeout=0) == b"sent"
+        with pytest.raises(TimeoutError, match=f"task {second} is pending"):
+            client.wait_for_results([first, second], timeout=0)
+
+
 def test_wait_for_an_id_no_task_has_raises_immediately(flavour: str) -> None:
     missing = ids.to_text(ids.new_id())
     with FakeBroker() as broker, ClientDriver(flavour, broker.address) as client:

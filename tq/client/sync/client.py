@@ -35,7 +35,7 @@ from tq.client.text_cipher import NO_CIPHER, may_have_plain_key
 from tq.client.timeouts import BACKUP_SECONDS, CALL_SECONDS, REASON_SECONDS, WAIT_SECONDS_MAX
 from tq.client.workflows import part_error, traced
 from tq.clock import SystemClock
-from tq.errors import BadRequest, OutcomeUnknown, TqError
+from tq.errors import BadRequest, BrokerUnavailable, OutcomeUnknown, TqError
 from tq.messages import Existing, Submit, Submitted
 from tq.messages.answers import message_id
 from tq.messages.flow import KEYS_SHOWN_MAX
@@ -47,7 +47,7 @@ from tq.model.parsing import (
     duration_s,
     time_or_shift_ms,
 )
-from tq.model.task import CANCELLED, OMITS_ALL, STATUS_OF_STATE, TaskSpec, TaskView
+from tq.model.task import CANCELLED, ENDED_STATES, OMITS_ALL, STATUS_OF_STATE, TaskSpec, TaskView
 from tq.protocol.validate import check_request
 from tq.telemetry.tracing import is_tracing, submit_span
 from tq.workflows.tree import Node, plan, plan_compensation
@@ -348,7 +348,7 @@ class Client(BulkMethods):
         """Wait for all tasks and return them in order, failed or not. Raises TimeoutError, TaskNotFound."""
         wanted = [ids.from_text(task_id) for task_id in task_ids]
         timeout_s = WAIT_SECONDS_MAX if timeout is None else duration_s(timeout, "timeout")
-        found: dict[bytes, TaskView] = {}
+        found = {} if timeout_s else self._read_ended(wanted)
         try:
             self._pool().watch(wanted, found, min(timeout_s, WAIT_SECONDS_MAX))
         except TimeoutError as error:
@@ -620,6 +620,17 @@ class Client(BulkMethods):
 
     def _timeout_for(self, call_timeout: Duration | None) -> float:
         return self._timeout_s if call_timeout is None else duration_s(call_timeout, "call_timeout")
+
+    def _read_ended(self, task_ids: Sequence[bytes]) -> dict[bytes, TaskView]:
+        """Read tasks up to the first that has not ended, for a wait that leaves no time for a reply."""
+        found = {}
+        with suppress(BrokerUnavailable):
+            for task_id in task_ids:
+                task = self._read(messages.GetTask(task_id), TaskView, REASON_SECONDS)
+                if task.state not in ENDED_STATES:
+                    break
+                found[task_id] = task
+        return found
 
     def _describe_unfinished(self, task_id: bytes) -> str:
         text = f"task {ids.to_text(task_id)}"
