@@ -9,6 +9,7 @@ from contextvars import ContextVar
 from typing import Any, Protocol, cast
 from weakref import WeakSet
 
+from tq.app.branch_snoozes import BranchSnoozes
 from tq.app.control import Fatal, FatalAttributeError, Stopped, Suspended, mark_final
 from tq.app.idempotency import OUTSIDE_STEP, derive_key
 from tq.app.interpreter.shared_locks import new_shared_lock
@@ -91,10 +92,12 @@ class RunningTask:
         "is_draining",
         "is_in_middleware",
         "log_lines",
+        "loop",
         "may_have_branches",
         "namespace",
         "origin",
         "reporter",
+        "snoozes",
         "steps",
         "task_key",
         "unfinished_lines",
@@ -146,6 +149,9 @@ class RunningTask:
         """False while the handler's event loop knows that the handler has created no asyncio task."""
         self.branches: WeakSet[asyncio.Task[Any]] | None = None
         """The asyncio tasks that the handler has created, if its event loop reports them."""
+        self.loop: asyncio.AbstractEventLoop | None = None
+        """The event loop of an async handler."""
+        self.snoozes: BranchSnoozes | None = None
         self.expects_dead_letter = False
         """Whether `is_out_of_retries` has returned True, on which the handler may have acted."""
 
@@ -274,6 +280,26 @@ class RunningTask:
             if not (task.done() or task.cancelling() or id(task) == self.handler_id)
             and task.get_context().get(RUNNING) is self
         ]
+
+    def expect_snooze(self) -> None:
+        """Note that the calling code may raise a Snooze, which a branch must not lose."""
+        if not self.may_have_branches:
+            return
+        if (loop := asyncio._get_running_loop()) is not None:
+            if (task := asyncio.current_task(loop)) is not None and id(task) != self.handler_id:
+                self._watch_for_snooze([task])
+        elif self.loop is not None:  # any branch may be the one that awaits this thread
+            with suppress(RuntimeError):  # the loop has closed
+                self.loop.call_soon_threadsafe(self._watch_all, asyncio.current_task(self.loop))
+
+    def _watch_all(self, starter: asyncio.Task[Any] | None) -> None:
+        """Watch every branch for a Snooze. starter: the thread may have been fast enough for it to end."""
+        is_own = starter is not None and starter.get_context().get(RUNNING) is self
+        self._watch_for_snooze([*self.unfinished_branches(), *([starter] if starter and is_own else [])])
+
+    def _watch_for_snooze(self, branches: list[asyncio.Task[Any]]) -> None:
+        self.snoozes = self.snoozes or BranchSnoozes(self.handler_id)
+        self.snoozes.watch(branches)
 
     def note_plain_send(self, action: str, remedy: str) -> None:
         is_durable = self.steps is not None or (self.delivery.saved_steps and self.origin is not None)

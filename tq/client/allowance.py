@@ -21,6 +21,8 @@ class Attempt(Protocol):
     @property
     def delivery(self) -> Delivery: ...
 
+    def expect_snooze(self) -> None: ...
+
 
 ATTEMPT: ContextVar[Attempt] = ContextVar("tq_current_task")
 """The running attempt. The executors set it around each handler call."""

@@ -165,9 +165,9 @@ def relaying(values, *, joins=False, may_lose=False):
                 await ctx.aemit(value)
                 queue.task_done()
 
+        await ctx.astep("produce", lambda: [queue.put_nowait(each) for each in values])
         consumer = asyncio.create_task(consume())
         try:
-            await ctx.astep("produce", lambda: [queue.put_nowait(each) for each in values])
             if joins:
                 await queue.join()
             await ctx.asleep("wait", "1h")
@@ -190,14 +190,15 @@ class Relay:
     def __init__(self, count):
         self.queue = asyncio.Queue()
         self.count = count
+        self.emitted = []
 
     def fill(self):
         fill(self.queue, self.count)
 
     async def run(self, ctx, *step):
+        await ctx.astep("produce", *step)
         consumer = asyncio.create_task(self.consume(ctx))
         try:
-            await ctx.astep("produce", *step)
             await ctx.asleep("wait", "1h")
         finally:
             consumer.cancel()
@@ -207,6 +208,7 @@ class Relay:
             value = await self.queue.get()
             await asyncio.sleep(0.1)
             await ctx.aemit(value)
+            self.emitted.append(value)
 
 
 @dataclass
@@ -262,6 +264,39 @@ def test_a_slow_branch_that_leaves_values_in_the_queue_of_a_step_parks_the_task(
     deploys.start(code)
 
     assert "sleep 'wait' ends a run while a branch is emitting" in deploys.cause
+
+
+@pytest.mark.parametrize("count", [1, 5])
+def test_a_step_is_saved_only_once_a_branch_has_emitted_what_it_queued(tq_app, deploys, monkeypatch, count):
+    monkeypatch.setattr(emitters, "LINGER_SECONDS_MAX", 10)
+
+    async def code(ctx):
+        relay = Relay(count)
+        consumer = asyncio.create_task(relay.consume(ctx))
+        await ctx.astep("produce", relay.fill)
+        consumer.cancel()
+        return relay.emitted
+
+    assert tq_app.finish(deploys.start(code)) == list(range(count))
+
+
+@pytest.mark.parametrize("is_filled_by_step", [False, True])
+def test_steps_that_share_a_queue_do_not_wait_for_each_other(tq_app, deploys, monkeypatch, is_filled_by_step):
+    monkeypatch.setattr(emitters, "LINGER_SECONDS_MAX", 3_600)
+
+    async def code(ctx):
+        queue = asyncio.Queue()
+        if is_filled_by_step:
+            await asyncio.gather(*(ctx.astep(f"fill {number}", fill, queue, 2) for number in range(2)))
+        else:
+            fill(queue, 4)
+        unrelated = asyncio.create_task(asyncio.sleep(3_600))
+        taken = [await ctx.astep("take", queue.get) for _ in range(3)]
+        unrelated.cancel()
+        return taken
+
+    deploys.options = {"timeout": "1h"}
+    assert len(tq_app.finish(deploys.start(code))) == 3
 
 
 def test_a_slow_heartbeat_beside_an_empty_queue_does_not_park_the_task(tq_app, deploys, short_pauses):
@@ -332,7 +367,7 @@ def test_a_branch_that_emits_while_the_run_ends_parks_the_task(tq_app, deploys):
     deploys.start(code)
     tq_app.run_for("2h")
 
-    assert "queue.join()" in deploys.cause
+    assert "`await branch`" in deploys.cause
 
 
 # Signals

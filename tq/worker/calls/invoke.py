@@ -10,6 +10,7 @@ from functools import partial
 from types import CoroutineType
 from typing import TYPE_CHECKING, cast
 
+from tq.app.branch_snoozes import BranchSnoozes
 from tq.app.context import new_steps
 from tq.app.control import (
     CutShort,
@@ -77,6 +78,7 @@ async def invoke_async(
     RUNNING.set(context)
     context.origin = (app._connection, definition.types, new_steps)
     context.handler_id = id(asyncio.current_task())
+    context.loop = asyncio.get_running_loop()
     user = begin_use(context)
     result: AttemptResult | None = None
     try:
@@ -109,6 +111,8 @@ async def _run_async(app: App, definition: Definition, context: RunningTask, pay
             call = partial(_asnooze_if_suspended, _refusing_repeats(call, context), context)
             call = wrap_async(app._async_middleware, call, context)
         value = await call()
+        if context.snoozes is not None and not isinstance(value, Snooze):
+            _raise_ignored(context.snoozes)
         result = _suspended(context) or result_from_value(definition, value)
         if context.may_have_branches and result.cause == DONE:
             await _let_branches_begin(context)
@@ -122,6 +126,7 @@ async def _run_async(app: App, definition: Definition, context: RunningTask, pay
             return await asyncio.shield(asyncio.wrap_future(result.final))
         return result
     except BaseException as error:  # noqa: BLE001  any exception fails only the task
+        error = (context.snoozes and context.snoozes.take_at_end(error)) or error
         keep_command_errors(error)
         note_interrupt(context, error)
         result = _suspended(context) or result_from_exception(error, definition)
@@ -133,6 +138,11 @@ async def _run_async(app: App, definition: Definition, context: RunningTask, pay
         is_final = _is_final(_unless_repeating(steps, error, result), definition, context)
         await steps.afinish(error, is_final=is_final)
         return _parked(steps, _unless_repeating(steps, error, result))
+
+
+def _raise_ignored(snoozes: BranchSnoozes) -> None:
+    if snooze := snoozes.take_at_end(None):
+        raise snooze
 
 
 async def _let_branches_begin(context: RunningTask) -> None:
@@ -194,6 +204,8 @@ def _run_sync(
             call = partial(_snooze_if_suspended, _refusing_repeats(call, context), context)
             call = wrap_sync(app._sync_middleware, call, context)
         value = call()
+        if context.snoozes is not None and not isinstance(value, Snooze):
+            _raise_ignored(context.snoozes)
         result = _suspended(context) or result_from_value(definition, value)
         if (steps := _steps_of(context)) is not None:
             steps.finish(value if isinstance(value, Snooze) else None)
@@ -202,6 +214,7 @@ def _run_sync(
             return upload_result(definition, result, context)
         return result.final.result() if isinstance(result, DeferredResult) and not may_defer else result
     except BaseException as error:  # noqa: BLE001  as above
+        error = (context.snoozes and context.snoozes.take_at_end(error)) or error
         keep_command_errors(error)
         note_interrupt(context, error)
         result = excuse(context, _suspended(context) or result_from_exception(error, definition))

@@ -91,7 +91,7 @@ _REMEDIES = {
     Kind.LOST_TIMER: "remove the timer, and pass timeout= to the wait or call, or race it against ctx.asleep",
     Kind.UNFINISHED_BRANCH: "await or cancel every branch before the task returns",
     Kind.LOST_VALUES: (
-        f"let the branch finish first, as with `await queue.join()` in the step, and run {_FROM_STEP}; to go"
+        f"let the branch finish first, as with `await branch` before the wait, and run {_FROM_STEP}; to go"
         " on without the values, begin the task with ctx.renamed({subject!r}, to={subject!r})"
     ),
     Kind.TIMEOUT_AFTER_SIGNAL: "to time out, write ctx.renamed({subject!r}, to={subject!r}) before the wait",

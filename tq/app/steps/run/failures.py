@@ -11,6 +11,7 @@ from functools import partial
 from itertools import takewhile
 
 from tq.app.control import UNSERIALIZABLE_ATTRIBUTE, Fatal, RetryLater, Snooze, handled_by, is_final
+from tq.app.running import RunningTask
 from tq.app.steps.concurrency.failure_tracker import (
     BranchRunner,
     FailureTracker,
@@ -66,7 +67,7 @@ class Failures:
     The caller must run only one of its exchanges at a time.
     """
 
-    def __init__(self, replay: Replay, tracker: FailureTracker) -> None:
+    def __init__(self, replay: Replay, tracker: FailureTracker, context: RunningTask) -> None:
         self.unsaved: dict[Key, _Failure] = {}
         self.has_withdrawn = False
         self._saved: dict[Key, _Failure] = {}
@@ -81,6 +82,7 @@ class Failures:
         """
         self._replay = replay
         self._tracker = tracker
+        self._context = context
 
     def record(
         self,
@@ -98,7 +100,7 @@ class Failures:
 
         replay_as: what later runs raise in its place, which is `error` itself unless that is a cancellation.
         """
-        failure = _Failure(key, self._tracker.raised(error), function=function, began_s=began_s)
+        failure = _Failure(key, self._raised(error), function=function, began_s=began_s)
         failure.position, failure.emitted_count = position, emitted_count
         encryption = self._replay.values.encryption
         # The message repeats the exception's arguments.
@@ -116,6 +118,11 @@ class Failures:
         failure.inner = [each for each in self._saved_in(error) if each.key.name.startswith(key.scope)]
         self._last_raised[id(error)] = self.unsaved[key] = failure
         self._first_raised.setdefault(id(error), failure)
+
+    def _raised(self, error: BaseException) -> Raised:
+        if not isinstance(error, Exception):
+            self._context.expect_snooze()
+        return self._tracker.raised(error)
 
     def note_outside_values(self, key: Key) -> None:
         """Note that code outside steps emitted values while only this step, which has failed, was running."""
@@ -165,7 +172,7 @@ class Failures:
                 self._replay.warn(
                     "outcome_caught",
                     f"{failure.key} raised Snooze in a branch, and the task went on, so it has no effect;"
-                    " after gather(return_exceptions=True), raise a result that is a tq.Snooze",
+                    " let the exception leave the task",
                 )
 
     def note_returned(self, key: Key) -> None:
@@ -187,7 +194,7 @@ class Failures:
         """Return the exception that an earlier run saved. `given` is the step's function and arguments."""
         unpack = partial(unpack_exception, given=given)
         error: BaseException = self._replay.values.read(key, step, types, unpack)
-        self._saved[key] = self._first_raised[id(error)] = _Failure(key, self._tracker.raised(error))
+        self._saved[key] = self._first_raised[id(error)] = _Failure(key, self._raised(error))
         return error
 
     def save(self, scope: str = "") -> Exchange[None]:

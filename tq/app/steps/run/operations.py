@@ -8,7 +8,7 @@ import asyncio
 import inspect
 import threading
 import time
-from collections.abc import Callable, Coroutine, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
 from typing import Any
 
 from tq.app.control import mark_final
@@ -106,6 +106,7 @@ class Operation:
     answer: for a step that answers a message, gives what is saved with it.
     is_beside_error: when it began, another branch's error was propagating; see `BranchErrors`.
     is_open: it is a wait or call that ends the run, because it has no outcome yet.
+    after_call: what an async step awaits between its function's return and its save.
     is_progress: saving it may reset the task's count of failures.
     changes: what that function has changed in its inputs.
     saved_error: the broker's note on the step that this run has saved.
@@ -116,6 +117,7 @@ class Operation:
     is_settled = was_called = is_wrapper = can_undo = has_uncommitted_writes = False
     is_beside_error = is_open = False
     answer: Callable[[], Exchange[NewAnswer]] | None = None
+    after_call: Callable[[], Awaitable[None]] | None = None
     is_progress = True
     saved_error = ""
     changes: Changes | None = None
@@ -432,7 +434,10 @@ class AsyncOperation(Operation):
         self._sequencer.working.add(self.key)
         try:
             value = function(*args, **kwargs)
-            return await value if inspect.isawaitable(value) else value
+            value = await value if inspect.isawaitable(value) else value
+            if self.after_call is not None:
+                await self.after_call()
+            return value
         finally:
             self._sequencer.working.discard(self.key)
             self._sequencer.note_work()
