@@ -103,7 +103,13 @@ class BranchSnoozes:
         """
         if error is not None and (not isinstance(error, Exception) or isinstance(error, Fatal | RetryLater)):
             return None
-        return self._take(lambda ended: is_inside(ended.branch))
+        snooze = self._take(lambda ended: is_inside(ended.branch))
+        if snooze is not None and error is not None:
+            # The steps that cleaned up after the error then count as handlers of the Snooze.
+            object.__setattr__(
+                error, "__cause__", BaseExceptionGroup("", [snooze, *filter(None, [error.__cause__])])
+            )
+        return snooze
 
     def _take(self, is_wanted: Callable[[_Ended], bool]) -> BaseException | None:
         read = [each for each in list(self._ended.values()) if not has_unread_exception(each.branch)]

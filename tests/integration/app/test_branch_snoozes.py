@@ -257,6 +257,29 @@ def test_a_snooze_in_the_place_of_an_error_does_not_ship_a_refunded_order(tq_app
     assert effects == ["charge", "ship", "refund"]
 
 
+@pytest.mark.parametrize("is_in_step", [False, True])
+def test_a_snooze_in_the_place_of_an_error_does_not_go_on_without_a_released_lock(
+    tq_app, deploys, effects, is_in_step
+):
+    pages = Pages()
+
+    async def locked(ctx):
+        await ctx.astep("lock", effects, "lock")
+        try:
+            return await mistaken_for_a_result(ctx, pages)
+        finally:
+            await ctx.astep("unlock", effects, "unlock")
+
+    async def order(ctx):
+        return await (ctx.astep("import", locked, ctx) if is_in_step else locked(ctx))
+
+    deploys.start(order)
+    tq_app.run_for("1h")
+
+    assert "step 'import/unlock' ran" in deploys.cause if is_in_step else "step 'unlock' ran" in deploys.cause
+    assert pages.asked.count(1) == 1
+
+
 def test_the_snooze_of_a_branch_that_the_task_never_looks_at_is_reported(tq_app, deploys, warnings):
     pages = Pages()
 
