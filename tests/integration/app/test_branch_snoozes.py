@@ -228,7 +228,8 @@ async def grouping(branches):
 def test_code_that_catches_the_snooze_of_several_branches_goes_on(tq_app, deploys, effects, run):
     async def page(number):
         effects(number)
-        raise Snooze(60)
+        if effects.count(number) == 1:
+            raise Snooze(60)
 
     async def order(ctx):
         with suppress(Snooze):
