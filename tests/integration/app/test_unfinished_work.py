@@ -280,6 +280,26 @@ def test_a_step_is_saved_only_once_a_branch_has_emitted_what_it_queued(tq_app, d
     assert tq_app.finish(deploys.start(code)) == list(range(count))
 
 
+def test_a_step_that_is_cancelled_while_its_queue_drains_still_gives_its_result(tq_app, deploys, effects):
+    async def code(ctx):
+        relay = Relay(100)
+
+        async def produce():
+            await ctx.astep("produce", relay.fill)
+            effects("reached")
+
+        branches = [asyncio.create_task(relay.consume(ctx)), asyncio.create_task(produce())]
+        while not relay.emitted:  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
+        for each in branches:
+            each.cancel()
+        await asyncio.wait(branches)
+
+    tq_app.finish(deploys.start(code))
+
+    assert effects == ["reached"]
+
+
 @pytest.mark.parametrize("is_filled_by_step", [False, True])
 def test_steps_that_share_a_queue_do_not_wait_for_each_other(tq_app, deploys, monkeypatch, is_filled_by_step):
     monkeypatch.setattr(emitters, "LINGER_SECONDS_MAX", 3_600)

@@ -436,7 +436,10 @@ class AsyncOperation(Operation):
             value = function(*args, **kwargs)
             value = await value if inspect.isawaitable(value) else value
             if self.after_call is not None:
-                await self.after_call()
+                try:
+                    await self.after_call()
+                except asyncio.CancelledError as cancel:  # the work is done, so it must still be saved
+                    self._defer(cancel)
             return value
         finally:
             self._sequencer.working.discard(self.key)
