@@ -210,9 +210,9 @@ def fleet_ceiling(sizes: Sizes) -> str:
     header = (
         "Traffic",
         "One node: CPU per task, µs",
-        "Tasks per second",
-        "Leader of three: µs",
-        "Tasks per second",
+        "One node: tasks per second",
+        "Three nodes: leader's CPU per task, µs",
+        "Three nodes: tasks per second",
     )
     return f"{table(header, rows, align=RIGHT)}\n\n{FLEET_NOTE}"
 

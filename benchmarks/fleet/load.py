@@ -35,7 +35,7 @@ REST_WITH_RESULTS = Traffic("REST, waiting for each result", uses_rest=True, rea
 TRAFFIC = (
     Traffic("TCP, no result read"),
     Traffic("TCP, waiting for each result", reads_results=True),
-    Traffic("The same with TLS and an API key", reads_results=True, is_secured=True),
+    Traffic("TCP with TLS and an API key, waiting for each result", reads_results=True, is_secured=True),
     Traffic("REST, no result read", uses_rest=True),
     REST_WITH_RESULTS,
 )

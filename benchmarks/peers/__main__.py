@@ -48,7 +48,11 @@ def main() -> None:
         redis_fsync=arguments.redis_fsync,
         drain_s=arguments.drain_seconds,
     )
-    sections = [conditions, report.results_table(systems, workloads, results)]
+    sections = [
+        conditions,
+        report.backlog_table(systems, workloads, results),
+        report.single_tasks_table(systems, results),
+    ]
     if TQ in systems:
         sections += [
             report.LATENCY_NOTE,
@@ -75,7 +79,7 @@ def _conditions(systems: Sequence[System], rounds: int, redis_fsync: str, drain_
         installation = str(Path(binary("rabbitmq-server")).resolve())
         software.append(f"RabbitMQ {_find(r'rabbitmq_server-([0-9.]+)', installation)}")
     return (
-        f"Tasks per second, except in the last column. Each figure is {describe_rounds(rounds)}.\n"
+        f"Each figure is {describe_rounds(rounds)}.\n"
         f"Drains last up to {drain_s:g} s. {hardware()}.\n{', '.join(software)}."
     )
 

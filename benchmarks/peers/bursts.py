@@ -20,7 +20,7 @@ BURSTS = {
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.peers.bursts", description=__doc__)
-    arguments = parse_arguments(parser, list(BURSTS), rounds=3)
+    arguments = parse_arguments(parser, list(BURSTS))
     pairs = [BURSTS[name] for name in arguments.names]
     results = run_rounds([side for ratio, peer in pairs for side in (ratio.trial, peer)], arguments.rounds)
     rows = []

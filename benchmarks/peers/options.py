@@ -2,7 +2,7 @@
 
 import argparse
 
-ROUNDS = 5
+ROUNDS = 3
 
 
 def parse_arguments(

@@ -13,8 +13,8 @@ from benchmarks.peers.workloads import WORKLOADS
 Results = Mapping[Trial, Sequence[float]]
 BEGIN = "<!-- `make peers` writes everything from here to the next comment. -->"
 LATENCY_NOTE = "For tq, send to start times a blocking `send` to a `def` task in a default worker's thread."
-CHART_SERIES = ("default", "auto", "tuned")
-SINGLE_TASKS = {"send": "sent one at a time", "latency": "send to start, ms"}
+CHART_SERIES = ("default", "all cores", "tuned")
+SINGLE_TASKS = {"send": "single sends a second", "latency": "ms from send to start"}
 """Measures that are taken only with default settings, and their titles."""
 CLUSTERED = (TQ, RABBITMQ)
 """The systems whose single tasks are also measured on three nodes."""
@@ -35,42 +35,42 @@ def plan(systems: Sequence[System], workloads: Iterable[str]) -> list[Trial]:
     return [*drains, *singles, *clustered]
 
 
-def results_table(systems: Sequence[System], workloads: Sequence[str], results: Results) -> str:
+def backlog_table(systems: Sequence[System], workloads: Sequence[str], results: Results) -> str:
     rows = [
         (
             system.title,
             settings,
             *(format_figure(results[_drain(system, settings, name)]) for name in workloads),
-            *(
-                format_figure(results[Trial(system.name, measure)]) if settings == "default" else ""
-                for measure in SINGLE_TASKS
-            ),
         )
         for system in systems
         for settings in system.settings
     ]
-    rows += [
+    return table(
+        ("system", "worker's settings", *(f"{WORKLOADS[name]}, tasks/s" for name in workloads)), rows
+    )
+
+
+def single_tasks_table(systems: Sequence[System], results: Results) -> str:
+    rows = [
         (
             system.title,
-            "default, three nodes",
-            *[""] * len(workloads),
-            *(format_figure(results[Trial(system.name, measure, nodes=3)]) for measure in SINGLE_TASKS),
+            str(nodes),
+            *(format_figure(results[Trial(system.name, measure, nodes=nodes)]) for measure in SINGLE_TASKS),
         )
-        for system in _clustered(systems)
+        for nodes, measured in ((1, systems), (3, _clustered(systems)))
+        for system in measured
     ]
-    return table(
-        ("system", "settings", *(WORKLOADS[name] for name in workloads), *SINGLE_TASKS.values()), rows
-    )
+    return table(("system", "nodes", *SINGLE_TASKS.values()), rows)
 
 
 def losses(systems: Sequence[System], workloads: Sequence[str], results: Results) -> str:
     """List the systems whose worst round beat tq's best, with like settings.
 
-    `auto` meets the others' defaults.
+    tq on all cores meets the others' defaults.
     """
     others = [system for system in systems if system is not TQ]
     contests = {
-        f"{WORKLOADS[name]}, {settings}": (
+        f"tasks with {WORKLOADS[name]}; tq's settings: {settings}": (
             _drain(TQ, settings, name),
             [_drain(system, "tuned" if settings == "tuned" else "default", name) for system in others],
         )
@@ -85,7 +85,7 @@ def losses(systems: Sequence[System], workloads: Sequence[str], results: Results
     for contest, (ours, theirs) in contests.items():
         our_speeds = _speeds(ours, results)
         faster = [
-            f"{SYSTEMS[trial.system].title} ({_ratio(trial, ours, results):.2f} times)"
+            f"{SYSTEMS[trial.system].title} ({_ratio(trial, ours, results):.2f})"
             for trial in theirs
             if min(_speeds(trial, results)) > max(our_speeds)
         ]
@@ -93,15 +93,17 @@ def losses(systems: Sequence[System], workloads: Sequence[str], results: Results
             rows.append((contest, "; ".join(faster)))
     if not rows:
         return "No system was faster than tq by more than the spread."
-    return table(("measure", "faster than tq by more than the spread"), rows)
+    return table(
+        ("measure", "systems that beat tq in every round, and how many times as fast they are"), rows
+    )
 
 
 def settings_table(systems: Sequence[System]) -> str:
     rows = [
         (system.title, system.defaults, "<br>".join(_tuning(system)), system.guarantee) for system in systems
     ]
-    settings = table(("system", "default", "tuned", "guarantees"), rows)
-    return f"{settings}\n\ntq's auto rows use {AUTO.describe()}." if TQ in systems else settings
+    settings = table(("system", "default worker", "tuned worker, for each kind of task", "guarantees"), rows)
+    return f"{settings}\n\nFor tq, *all cores* means {AUTO.describe()}." if TQ in systems else settings
 
 
 def draw_chart(systems: Sequence[System], results: Results) -> str:

@@ -78,7 +78,7 @@ TQ = System(
     },
     fill_s=3.0,
     spare_tasks=3_000,
-    automatic={"default, `async def`": ASYNC, "auto": AUTO, "auto, `async def`": ASYNC_AUTO},
+    automatic={"default, `async def`": ASYNC, "all cores": AUTO, "all cores, `async def`": ASYNC_AUTO},
 )
 
 CELERY_QUIET = "--without-gossip --without-mingle --without-heartbeat"

@@ -8,7 +8,7 @@ from typing import NamedTuple
 PAYLOAD = "x" * 200
 IO_S = 0.020
 CPU_S = 0.002
-WORKLOADS = {"io": "20 ms of I/O", "cpu": "2 ms of CPU", "noop": "no-op"}
+WORKLOADS = {"io": "20 ms of I/O", "cpu": "2 ms of CPU", "noop": "no work"}
 """task name -> title"""
 STARTS_FILE = "starts"
 WAITING_TYPES = 10

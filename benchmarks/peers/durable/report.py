@@ -47,7 +47,13 @@ def conditions(engines: Sequence[Engine], rounds: int) -> str:
 
 def results_table(results: Results) -> str:
     rows = [
-        (title, *(format_figure(figures[name]) if name in figures else "" for figures in results.values()))
+        (
+            title,
+            *(
+                format_figure(figures[name]) if name in figures else "not measured"
+                for figures in results.values()
+            ),
+        )
         for name, title in TITLES.items()
     ]
     return table(("measure", *(engine.title for engine in results)), rows, align="--:")

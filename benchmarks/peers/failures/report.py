@@ -88,8 +88,8 @@ def results_table(results: Results) -> str:
         columns = [results.rounds(event, system) for system in SYSTEMS]
         if any(columns):
             rows += [
-                ("" if index else title, measure, *(show(rounds) if rounds else "" for rounds in columns))
-                for index, (measure, show) in enumerate(measures.items())
+                (title, measure, *(show(rounds) if rounds else "not measured" for rounds in columns))
+                for measure, show in measures.items()
             ]
     text = table(("event", "measure", *(system.title for system in SYSTEMS.values())), rows)
     if broken := results.broken_trials():

@@ -67,8 +67,8 @@ def test_the_page_states_no_target():
     assert "target" not in report.PAGE.read_text()
 
 
-def test_a_measure_that_only_tq_has_is_blank_for_the_others():
-    assert report.results_table(RESULTS).endswith("| 7.0 |  |  |  |")
+def test_a_measure_that_only_tq_has_says_that_the_others_were_not_measured():
+    assert report.results_table(RESULTS).endswith("| 7.0 | not measured | not measured | not measured |")
 
 
 def test_a_run_keeps_the_task_queues_results_on_the_page():

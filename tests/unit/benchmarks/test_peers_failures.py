@@ -49,7 +49,9 @@ def test_a_pause_counts_only_if_it_ends_after_the_fault():
 def test_a_send_that_never_returns_is_reported_as_over_the_bound(results):
     results.add("vanish", "rabbitmq", summarize([*send("1"), Entry("sending", "2", "a", 1)], 0))
 
-    assert "| Longest pause of a sender |  |  | over 60 s |" in report.results_table(results)
+    assert "| Longest pause of a sender | not measured | not measured | over 60 s |" in report.results_table(
+        results
+    )
 
 
 def test_a_task_is_lost_if_it_was_accepted_and_never_finished():
@@ -96,8 +98,8 @@ def test_the_table_has_median_times_and_total_counts(results):
 
     table = report.results_table(results)
 
-    assert "| The leader is killed | Longest pause of a sender |  | 3.0 s (1.0 s to over 60 s) |  |" in table
-    assert "| Lost tasks |  | 3 of 1,500 |  |" in table
+    assert "| Longest pause of a sender | not measured | 3.0 s (1.0 s to over 60 s) |" in table
+    assert "| The leader is killed | Lost tasks | not measured | 3 of 1,500 | not measured |" in table
     assert "vanishes" not in table
     assert "the median of 3 rounds" in report.describe_rounds(results)
 

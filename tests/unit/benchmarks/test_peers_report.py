@@ -16,17 +16,18 @@ RESULTS = {trial: [90, 100, 120] for trial in report.plan(ALL, NAMES)} | {
 
 
 def test_the_table_gives_medians_and_their_spread():
-    row = "| Repid | default | 2,500 ±0% | 100 ±20% | 100 ±20% | 100 ±20% | 100 ±20% |"
-    assert row in report.results_table(ALL, NAMES, RESULTS).splitlines()
+    row = "| Repid | default | 2,500 ±0% | 100 ±20% | 100 ±20% |"
+    assert row in report.backlog_table(ALL, NAMES, RESULTS).splitlines()
+    assert "| Celery | 1 | 100 ±20% | 50 ±0% |" in report.single_tasks_table(ALL, RESULTS).splitlines()
 
 
 def test_exactly_the_figures_better_than_tqs_are_losses():
     assert report.losses(ALL, NAMES, RESULTS).splitlines()[2:] == [
-        "| 20 ms of I/O, default | Repid (25.00 times) |",
-        "| 20 ms of I/O, default, `async def` | Repid (25.00 times) |",
-        "| 20 ms of I/O, auto | Repid (25.00 times) |",
-        "| 20 ms of I/O, auto, `async def` | Repid (25.00 times) |",
-        "| send to start, ms | Celery (2.00 times) |",
+        "| tasks with 20 ms of I/O; tq's settings: default | Repid (25.00) |",
+        "| tasks with 20 ms of I/O; tq's settings: default, `async def` | Repid (25.00) |",
+        "| tasks with 20 ms of I/O; tq's settings: all cores | Repid (25.00) |",
+        "| tasks with 20 ms of I/O; tq's settings: all cores, `async def` | Repid (25.00) |",
+        "| ms from send to start | Celery (2.00) |",
     ]
 
 
