@@ -192,13 +192,13 @@ def with_tables(name: str, *rows: Iterator[str]) -> str:
 
 
 def celery_setting_rows() -> Iterator[str]:
-    yield "| Settings | Treatment | Notes |\n|---|---|---|"
+    yield "| Celery's setting | Under `tq-worker` | Details |\n|---|---|---|"
     for row in ROWS:
         names = ", ".join(f"`{name}`" for name in row.names.split())
         note = CODE_IN_NOTE.sub(r"`\g<0>`", row.note)
         note = note if note.startswith("tq") else note[0].upper() + note[1:]
         if row.harmless and row.treatment is not Treatment.HONOURED:
-            note += f". There is no warning for {' or '.join(f'`{each!r}`' for each in row.harmless)}"
+            note += f". The value {' or '.join(f'`{each!r}`' for each in row.harmless)} gets no warning"
         yield f"| {names} | {row.treatment} | {note}. |"
 
 

@@ -112,9 +112,9 @@ def test_troubleshooting_covers_exactly_the_alerts() -> None:
 def test_troubleshooting_gives_each_kind_of_alert_with_its_delay() -> None:
     page = text_of(ROOT / "docs/operations/troubleshooting.md")
     units_ms = {"": 0, "s": 1_000, "min": 60_000, "h": 3_600_000}
-    rows = re.findall(r"(?m)^\| `(\w+)` \| (\d+) ?(s|min|h|) \| [^|]+ \| [^|]+ \|$", page)
+    rows = re.findall(r"(?m)^\| `(\w+)` \| (?:At once|After (\d+) (s|min|h)) \| [^|]+ \| [^|]+ \|$", page)
 
-    assert {name: int(count) * units_ms[unit] for name, count, unit in rows} == {
+    assert {name: int(count or 0) * units_ms[unit] for name, count, unit in rows} == {
         name: kind.delay_ms for name, kind in KINDS.items()
     }
 
@@ -240,7 +240,7 @@ def test_documented_limits_match_the_code() -> None:
         "How long a result": f"{kept.completed_task_retention_days:g} days",
         "Connections": f"{broker.max_connections:,} ",
         "Items in a": f"{limits.BATCH_SIZE_MAX:,}, with {limits.BATCH_PAYLOAD_BYTES_MAX // mib} MiB",
-        "Leases per worker": f"{limits.CAPACITY_MAX:,} ",
+        "Tasks that one worker holds": f"{limits.CAPACITY_MAX:,} ",
         "`completed_task_retention_days": f"{kept.completed_task_retention_days:g} days",
         "`dead_letter_retention_days": f"{kept.dead_letter_retention_days:g}, for ever",
     }

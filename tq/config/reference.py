@@ -24,16 +24,17 @@ def reference() -> str:
 
 def _section(name: str, model: type[Any]) -> str:
     rows = [_row(path, field) for path, field in settings_of(model, (name,))]
-    head = "| Setting | Default | Value | Description | Flag, variable |\n|---|---|---|---|---|"
+    head = "| Setting | Default | Value | Description |\n|---|---|---|---|"
     return f"### `{name}`\n\n{(model.__doc__ or '').strip()}\n\n{head}\n" + "\n".join(rows) + "\n"
 
 
 def _row(path: tuple[str, ...], field: dataclasses.Field[Any]) -> str:
     setting: Setting = field.metadata["setting"]
-    flag = f"`--{setting.flag}`, `{variable_of(setting.flag)}`" if setting.flag else ""
-    name = ".".join(path[1:])
+    names = [".".join(path[1:])]
+    if setting.flag:
+        names += [f"--{setting.flag}", variable_of(setting.flag)]
     default = _UNSET.get(path) or _default(field, setting)
-    cells = (f"`{name}`", default, setting.value_type.expected, setting.doc, flag)
+    cells = ("<br>".join(f"`{name}`" for name in names), default, setting.value_type.expected, setting.doc)
     return "| " + " | ".join(cell.replace("|", "\\|") for cell in cells) + " |"
 
 

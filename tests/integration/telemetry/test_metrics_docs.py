@@ -23,7 +23,7 @@ from tq.messages import GetTask, UpdateNamespace
 from tq.telemetry import metrics_server
 from tq.worker.metrics.exporter import WorkerMetrics
 
-ROW = re.compile(r"^\| `(\w+)` \| (counter|gauge|histogram) \| ([^|]*)\|", re.MULTILINE)
+ROW = re.compile(r"^\| `(\w+)(\{.*\})?` \| (counter|gauge|histogram) \|", re.MULTILINE)
 NAME = re.compile(r"\b(?!tq_namespace\b)(?:tq|process)_\w+")
 RULES = ROOT / "deploy" / "prometheus" / "tq-rules.yml"
 BOARD = ROOT / "deploy" / "grafana" / "tq.json"
@@ -37,8 +37,8 @@ class Described(NamedTuple):
 def documented() -> dict[str, Described]:
     page = text_of(ROOT / "docs/reference/metrics.md")
     return {
-        name: Described(kind, frozenset(re.findall(r"`(\w+)`", labels)))
-        for name, kind, labels in ROW.findall(page)
+        name: Described(kind, frozenset(re.findall(r"\w+", labels)))
+        for name, labels, kind in ROW.findall(page)
     }
 
 

@@ -320,7 +320,7 @@ def test_the_page_holds_the_reference_tables_as_they_are_declared() -> None:
 def test_the_reference_shows_no_default_that_opens_the_broker_when_it_is_written() -> None:
     broker, auth = (reference().partition(f"### `{name}`")[2] for name in ("broker", "auth"))
 
-    assert "| `host` | unset " in broker
+    assert "| `host`<br>`--host`<br>`TQ_HOST` | unset " in broker
     assert "| `enabled` | unset |" in auth
 
 

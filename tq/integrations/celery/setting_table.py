@@ -7,10 +7,10 @@ from celery.app.defaults import DEFAULTS
 
 
 class Treatment(StrEnum):
-    HONOURED = "Honoured"
-    NO_MEANING = "No meaning"
-    WARNING = "Warning"
-    TRANSPORT_WARNING = "Warning from both workers"
+    HONOURED = "Works"
+    NO_MEANING = "Ignored, since it does not apply"
+    WARNING = "Ignored, with a warning"
+    TRANSPORT_WARNING = "Ignored, with a warning, also by `celery worker`"
 
 
 class Row(NamedTuple):
