@@ -12,6 +12,8 @@ class Budget:
     size: int
     admits_first: bool = False
     """Whether a type may always run one task, because the costs are only estimates."""
+    has_spare: bool = False
+    """Whether long tasks fill it, so that one task of another type may exceed it."""
     costs: dict[TypePool, int] = field(default_factory=dict)
     """What one task takes, for each type that is in use. It is replaced whole, since threads read it."""
 
@@ -45,6 +47,7 @@ class TypePool:
         for budget in self.budgets:
             costs = budget.costs
             freed = 0 if leaving is None else count * costs.get(leaving, 0)
-            if budget.left + freed < costs.get(self, 0) and (running or not budget.admits_first):
+            spare = 1 if budget.has_spare and not running and not self.is_long else 0
+            if budget.left + freed + spare < costs.get(self, 0) and (running or not budget.admits_first):
                 return False
         return True

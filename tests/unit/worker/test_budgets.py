@@ -56,6 +56,14 @@ def test_a_database_bounds_only_the_types_that_use_it():
     assert not types[1].pool.has_room(leaving=types[3].pool)
 
 
+@pytest.mark.parametrize(("database", "running"), [(UNPOOLED, [8, 0, 1, 0]), (POOL, [15, 0, 0, 0])])
+def test_long_tasks_leave_one_short_task_a_connection_unless_a_pool_has_none(database, running):
+    types = [task_type(database) for _ in running]
+    types[0].pool.is_long = types[1].pool.is_long = True
+    fill(types[0])
+    assert fill(*types) == running
+
+
 def test_a_cap_replaces_the_default_for_unpooled_connections_but_not_a_pools_size():
     assert fill(task_type(UNPOOLED), task_type(POOL), limits_unpooled=False) == [48, 15]
 

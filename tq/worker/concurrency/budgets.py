@@ -88,6 +88,10 @@ class Budgets:
                 costs.setdefault(budget, {})[each.pool] = cost
         for budget in (self.memory, self.files, self._new_types, *self.databases.values()):
             budget.costs = costs.get(budget, {})
+        for database, budget in self.databases.items():
+            long = sum(len(pool.running) for pool in budget.costs if pool.is_long)
+            # Beyond a pool's size, the task would wait for a connection and might time out.
+            budget.has_spare = not database.pool_id and 2 * long > budget.size
 
     def _find_costs(self, task_type: TaskType) -> dict[Budget, int]:
         costs = {}
