@@ -5,7 +5,7 @@ It imports none of these libraries unless the application has.
 """
 
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, closing, contextmanager, nullcontext, suppress
 from functools import partial
 from typing import Any
@@ -47,10 +47,13 @@ def has_open_transaction(attempt: object, connections: Iterable[Any]) -> bool:
 
 
 @contextmanager
-def noting_uncommitted(connections: Iterable[Any], *, owns_thread: bool) -> Iterator[list[Any]]:
+def noting_uncommitted(
+    connections: Iterable[Any], is_shared: Callable[[object], bool], *, owns_thread: bool
+) -> Iterator[list[Any]]:
     """Yield a list that, after the block, has the sessions and connections that hold a write of the block.
 
     connections: as in `has_open_transaction`. owns_thread: see `noting_writers`.
+    is_shared: whether other tasks may use one of `connections`, so that a write may be theirs.
     """
     found: list[Any] = []
     writers: list[Any] = []
@@ -65,9 +68,8 @@ def noting_uncommitted(connections: Iterable[Any], *, owns_thread: bool) -> Iter
         yield found
     found[:] = [each for each in _open_in_django() if each in found] if found else ()
     found += [each for each in writers if _may_hold_writes(each)]
-    found += [
-        each for each, before in marks if _mark_of_writes(each) not in (None, before) and _has_lock(each)
-    ]
+    written = [each for each, before in marks if _mark_of_writes(each) not in (None, before)]
+    found += [each for each in written if _has_lock(each) and not is_shared(each)]
 
 
 def roll_back(uncommitted: Iterable[Any]) -> None:
@@ -144,7 +146,8 @@ def _mark_of_writes(connection: Any) -> object:
     """Return a value that changes with each write, or None if the connection has no uncommitted one."""
     with suppress(Exception):  # it is closed, or belongs to another thread
         if hasattr(type(connection), "total_changes"):
-            return connection.total_changes
+            # `_has_lock` needs `autocommit`, which only the owning thread can read. aiosqlite has its own.
+            return connection.autocommit, connection.total_changes
         if not _is_open(connection):
             return None
         if not hasattr(connection, "pgconn"):

@@ -3,8 +3,10 @@
 import sqlite3
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 
+import aiosqlite
 import psycopg
 import pytest
 from sqlalchemy import NullPool, create_engine, text
@@ -94,6 +96,50 @@ def test_a_step_is_saved_only_if_its_write_is_committed(tq_app, database, is_cap
 
     assert (handle.status(), database.count()) == (status, rows)
     assert ("commit inside the function" in handle.info().error) is (status == "dead_letter")
+
+
+@pytest.mark.parametrize("options", [{}, {"autocommit": False}])
+def test_a_step_may_commit_through_aiosqlite(tq_app, tmp_path, options):
+    database = Database("sqlite3", tmp_path / "orders.db", "")
+
+    async def insert(db):
+        await db.execute(INSERT)
+        await db.commit()
+
+    @App("nowhere.invalid:1").task(max_retries=0)
+    async def order():
+        async with aiosqlite.connect(tmp_path / "orders.db", **options) as db:
+            await current().astep("insert", insert, db)
+
+    tq_app.finish(order.send())
+
+    assert database.count() == 1
+
+
+def test_a_write_of_another_task_on_a_shared_connection_is_left_alone(tq_app, tmp_path):
+    database = Database("sqlite3", tmp_path / "orders.db", "")
+    app = App("nowhere.invalid:1")
+
+    @app.resource
+    def shared():
+        with closing(sqlite3.connect(tmp_path / "orders.db", check_same_thread=False)) as db:
+            yield db
+
+    def insert(db):
+        db.execute(INSERT)
+        db.commit()
+        with ThreadPoolExecutor() as other_task:
+            other_task.submit(db.execute, INSERT).result()
+
+    @app.task
+    def order():
+        current().step("before the resource opens", len, [])
+        current().step("insert", insert, shared.get())
+        shared.get().commit()  # as the other task does
+
+    tq_app.finish(order.send())
+
+    assert database.count() == 2
 
 
 def test_a_transaction_that_has_only_read_is_open(tq_app, database):

@@ -43,6 +43,12 @@ class Lasting:
         modules = [(name, each) for name, each in list(sys.modules.items()) if self._is_own(each)]
         self._search([("", self._function)], OBJECTS_MAX, modules)
 
+    def includes(self, value: object) -> bool:
+        """Whether an object outlives a run. A false answer costs a search of the whole application."""
+        if id(value) not in self.names:
+            self.search_everywhere()
+        return id(value) in self.names
+
     def _search(self, pending: list[tuple[str, Any]], limit: int, more: Iterable[Any] = ()) -> None:
         names: dict[int, str] = {}
         namespaces: set[int] = set()

@@ -39,7 +39,9 @@ async def observed_call(
                 step_span(function_name(function) or "<lambda>", op.key.name)
             )
         owns_thread = not isinstance(op, AsyncOperation)
-        writers = observers.enter_context(noting_uncommitted(connections, owns_thread=owns_thread))
+        writers = observers.enter_context(
+            noting_uncommitted(connections, op.is_lasting, owns_thread=owns_thread)
+        )
         value = await op.call(function, args, kwargs)
     except Exception as error:
         if mark_failed is not None:
