@@ -13,7 +13,7 @@ from tq.app.steps.deploys.checker import ReplayChecker
 from tq.app.steps.exchanges import EndRun
 from tq.app.steps.inputs.given import Inputs
 from tq.app.steps.keys import LOST_VALUES
-from tq.app.steps.run.operations import Operation, Shared
+from tq.app.steps.run.operations import AsyncOperation, Operation, Shared
 
 _QUEUES: tuple[type[Any], ...] = (asyncio.Queue, queue.Queue, queue.SimpleQueue)
 
@@ -57,9 +57,12 @@ class EmitRule:
                 self._queues.setdefault(id(each), (each, each.qsize()))
 
     def end_for_wait(self, wait: Operation) -> EndRun | None:
-        """Park the task if a wait that ends the run leaves values in a step's queue, or may in a branch."""
+        """Park the task if a wait cuts off a branch that may have a step's values to emit."""
         queues = list(self._queues.values())
-        if not queues or not (wait.has_cut_off_branch() or any(q.qsize() > size for q, size in queues)):
+        if not (queues and isinstance(wait, AsyncOperation)):
+            return None
+        is_filled = any(each.qsize() > size for each, size in queues)
+        if not (wait.has_cut_off_branch() or (is_filled and self._shared.context.branches_outside_steps())):
             return None
         cause = f"{wait.key} ends the run before a step's queue has been emptied"
         return self._checker.end_for_lost_values(cause)
