@@ -57,7 +57,7 @@ def noting_uncommitted(
     """
     found: list[Any] = []
     writers: list[Any] = []
-    marks = [(each, _mark_of_writes(each)) for each in map(_connection_of, connections)]
+    marks = [(each, _mark_of_writes(each), _is_open(each)) for each in map(_connection_of, connections)]
     with ExitStack() as stack:
         if "sqlalchemy" in sys.modules:
             writers = stack.enter_context(
@@ -68,8 +68,9 @@ def noting_uncommitted(
         yield found
     found[:] = [each for each in _open_in_django() if each in found] if found else ()
     found += [each for each in writers if _may_hold_writes(each)]
-    written = [each for each, before in marks if _mark_of_writes(each) not in (None, before)]
-    found += [each for each in written if _has_lock(each) and not is_shared(each)]
+    for each, before, was_open in marks:
+        if _mark_of_writes(each) not in (None, before) and _has_lock(each, was_open) and not is_shared(each):
+            found.append(each)
 
 
 def roll_back(uncommitted: Iterable[Any]) -> None:
@@ -146,8 +147,7 @@ def _mark_of_writes(connection: Any) -> object:
     """Return a value that changes with each write, or None if the connection has no uncommitted one."""
     with suppress(Exception):  # it is closed, or belongs to another thread
         if hasattr(type(connection), "total_changes"):
-            # `_has_lock` needs `autocommit`, which only the owning thread can read. aiosqlite has its own.
-            return connection.autocommit, connection.total_changes
+            return connection.total_changes
         if not _is_open(connection):
             return None
         if not hasattr(connection, "pgconn"):
@@ -160,14 +160,19 @@ def _mark_of_writes(connection: Any) -> object:
     return None
 
 
-def _has_lock(connection: Any) -> bool:
+def _has_lock(connection: Any, was_open: bool) -> bool:
     """Whether a connection that has written is still in that transaction.
 
     With `autocommit=False`, sqlite3 opens another at each commit. But it refuses a backup during a write.
     """
-    sqlite = sys.modules.get("sqlite3")
-    if sqlite is None or not isinstance(connection, sqlite.Connection) or connection.autocommit is not False:
+    if not (was_open and hasattr(type(connection), "total_changes")):
         return _is_open(connection)
+    sqlite = sys.modules["sqlite3"]
+    try:
+        if connection.autocommit is not False:
+            return _is_open(connection)
+    except AttributeError, sqlite.ProgrammingError:  # only aiosqlite's own thread can read the mode
+        return False
 
     def stop(status: int, *_: int) -> None:
         raise InterruptedError(status)

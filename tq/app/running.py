@@ -6,7 +6,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from contextvars import ContextVar
-from typing import Any, Protocol, cast
+from typing import Any, ClassVar, Protocol, cast
 from weakref import WeakSet
 
 from tq.app.branch_snoozes import BranchSnoozes
@@ -102,6 +102,9 @@ class RunningTask:
         "unfinished_lines",
         "warmth",
     )
+
+    runs_alone: ClassVar[bool] = False
+    """Whether the process is known to run no other task meanwhile."""
 
     def __init__(self, delivery: Delivery, reporter: Reporter, clock: Clock, now_ms: int) -> None:
         """Start the attempt. Its timeout counts from the monotonic time `now_ms`, or from a later `begin`."""

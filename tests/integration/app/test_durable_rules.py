@@ -3,7 +3,7 @@
 import asyncio
 import re
 import sqlite3
-from contextlib import ExitStack, closing, suppress
+from contextlib import closing, suppress
 from textwrap import indent
 from uuid import uuid4
 
@@ -35,19 +35,14 @@ class Provider:
 
 
 @pytest.fixture
-def connect(tmp_path):
-    """Return a function that gives each caller its own connection, since a shared one is not checked."""
-    with ExitStack() as stack:
-
-        def connect():
-            return stack.enter_context(closing(sqlite3.connect(tmp_path / "db", check_same_thread=False)))
-
-        connect().execute("CREATE TABLE orders (id)")
-        yield connect
+def db():
+    with closing(sqlite3.connect(":memory:", check_same_thread=False)) as connection:
+        connection.execute("CREATE TABLE orders (id)")
+        yield connection
 
 
 @pytest.fixture
-def start(deploys, effects, connect):
+def start(deploys, effects, db):
     """Return a function that starts one program of a rule, and runs it until it waits."""
     task = deploys.children.task
     names = {
@@ -55,7 +50,7 @@ def start(deploys, effects, connect):
         "tq": tq,
         "suppress": suppress,
         "uuid4": uuid4,
-        "connect": connect,
+        "connect": lambda: db,
         "INSERT": "INSERT INTO orders VALUES (7)",
         "store_rows": lambda rows: [effects(each) for each in rows],
         "ship": lambda order_id: effects.failing("ship"),
@@ -147,11 +142,10 @@ def test_an_iterator_that_a_step_has_advanced_starts_over(deploys, start, effect
 @pytest.mark.parametrize(
     ("which", "status", "rows"), [("Wrong", "dead_letter", 0), ("Right", "completed", 1)]
 )
-def test_only_a_step_that_commits_is_saved(start, connect, which, status, rows):
+def test_only_a_step_that_commits_is_saved(start, db, which, status, rows):
     handle = start("Commit inside a step", which)
 
-    assert handle.status() == status
-    assert connect().execute("SELECT count(*) FROM orders").fetchone() == (rows,)
+    assert (handle.status(), db.execute("SELECT count(*) FROM orders").fetchone()) == (status, (rows,))
 
 
 def test_a_bare_raise_after_a_refund_parks_the_task(deploys, start, effects):

@@ -241,6 +241,7 @@ def test_a_change_that_cannot_be_saved_parks_only_a_replay(deploys):
     assert not deploys.cause
     deploys.wake()
     assert "step 'open' has changed 'files', and that change cannot be saved" in deploys.cause
+    assert "cannot serialize a new value (object)" in deploys.cause
     assert "return the value" in deploys.cause
     deploys.serve(version(deploys.cause.partition("write ")[2].partition(" before it")[0]))
 

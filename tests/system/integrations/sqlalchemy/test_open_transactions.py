@@ -12,10 +12,11 @@ import pytest
 from sqlalchemy import NullPool, create_engine, text
 
 from lab.servers import PostgresServer
-from tq import App, current
+from tq import App, TaskFailed, current
 from tq.app.open_transactions import has_open_transaction
 from tq.app.running import RUNNING
 from tq.app.session_writes import watch_connections
+from tq.testing.inline import PollingContext
 
 INSERT, COUNT = "INSERT INTO orders VALUES (1)", "SELECT count(*) FROM orders"
 KINDS = (
@@ -116,7 +117,23 @@ def test_a_step_may_commit_through_aiosqlite(tq_app, tmp_path, options):
     assert database.count() == 1
 
 
-def test_a_write_of_another_task_on_a_shared_connection_is_left_alone(tq_app, tmp_path):
+def test_a_write_that_a_step_leaves_in_aiosqlite_is_refused(tq_app, tmp_path):
+    Database("sqlite3", tmp_path / "orders.db", "")
+
+    async def insert(db):
+        await db.execute(INSERT)
+
+    @App("nowhere.invalid:1").task
+    async def order():
+        async with aiosqlite.connect(tmp_path / "orders.db") as db:
+            await current().astep("insert", insert, db)
+
+    with pytest.raises(TaskFailed, match="commit inside the function"):
+        tq_app.finish(order.send())
+
+
+def test_a_write_of_another_task_on_a_shared_connection_is_left_alone(tq_app, tmp_path, monkeypatch):
+    monkeypatch.setattr(PollingContext, "runs_alone", False)  # as in a worker
     database = Database("sqlite3", tmp_path / "orders.db", "")
     app = App("nowhere.invalid:1")
 

@@ -7,6 +7,7 @@ Steps that run side by side share their copies, so each change is saved once: wi
 after it. An outer step has its own, because a replay that skips it also skips the steps inside it.
 """
 
+import re
 import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
@@ -31,6 +32,7 @@ KEPT_SNAPSHOTS_MAX = 4
 PROBLEM_CHARS_MAX = 160
 DEPS = "ctx.deps"
 WATCHED_DEPS: ContextVar[object] = ContextVar("tq_watched_deps", default=None)
+_PLACE_IN_EDIT = re.compile(r"the change(\[\d+\])+")
 _IMMUTABLE = (shapes.SCALAR, shapes.MEMBER, shapes.TUPLE, shapes.FROZENSET)
 
 
@@ -217,7 +219,7 @@ class ChangeTracker:
             try:
                 packed.append(edits.pack(edit, path_of, shared, types))
             except TqError as error:
-                problem = error.text[:PROBLEM_CHARS_MAX]
+                problem = _PLACE_IN_EDIT.sub("a new value", error.text)[:PROBLEM_CHARS_MAX]
                 if (rest := _without_clients(place, edit)) is None:
                     return Changes((), edit.path[0], problem)
                 self._with_clients[id(place.copy.value)] = place.copy.value

@@ -40,7 +40,7 @@ async def observed_call(
             )
         owns_thread = not isinstance(op, AsyncOperation)
         writers = observers.enter_context(
-            noting_uncommitted(connections, op.is_lasting, owns_thread=owns_thread)
+            noting_uncommitted(connections, op.is_shared, owns_thread=owns_thread)
         )
         value = await op.call(function, args, kwargs)
     except Exception as error:
