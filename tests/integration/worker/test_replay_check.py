@@ -91,6 +91,26 @@ def test_mismatches_are_listed_by_cause(version, handles, effects):
     assert handles[-1].id in rest[2]
 
 
+def test_a_cause_that_two_lines_have_is_listed_once(tq_app):
+    def define(currency):
+        app = App(tq_app.address)
+
+        @app.task(name="pay")
+        def pay(is_express):
+            if is_express:
+                current().step("charge", str, f"20 {currency}")
+            else:
+                current().step("charge", str, f"10 {currency}")
+            current().wait_for_signal("shipped")
+
+        return app, pay
+
+    define("EUR")[1].send_many([(True,), (False,)])
+    tq_app.drain()
+
+    assert check(define("USD")[0]).lines()[1].startswith("      2  step 'charge' was saved for other")
+
+
 def test_every_page_of_tasks_is_checked(version, handles, monkeypatch):
     monkeypatch.setattr(histories, "PAGE_TASKS", 1)
 

@@ -54,6 +54,8 @@ class Report:
         self._checked: Counter[str] = Counter()
         self._parked: Counter[str] = Counter()
         self._causes: dict[str, dict[str, _Cause]] = {}
+        self._key_of_reason: dict[tuple[str, str], str] = {}
+        """Each cause's key, by its task type and first reason. Another line may give the same reason."""
         self._first_warning: dict[str, str] = {}
         self._stopped_early: Counter[str] = Counter()
         self._first_early_stop: dict[str, str] = {}
@@ -68,8 +70,9 @@ class Report:
         self._parked[task.task_type] += bool(mismatches)
         counted: set[str] = set()
         for mismatch in mismatches:
-            key = _cause_key(mismatch)
+            key = self._key_of_reason.get((task.task_type, mismatch.reason)) or _cause_key(mismatch)
             cause = self._causes.setdefault(task.task_type, {}).setdefault(key, _Cause(mismatch))
+            self._key_of_reason[task.task_type, cause.first.reason] = key
             cause.is_named_alike &= mismatch.subject == cause.first.subject
             if key not in counted:
                 counted.add(key)
