@@ -13,8 +13,8 @@ from tq.errors import BadRequest, TqError
 from tq.telemetry.tracing import is_run_traced, step_span
 
 UNCOMMITTED_WRITES = (
-    "its function has left uncommitted writes in a database, which a wait or a failure would roll back while"
-    " the step counts as done; commit inside the function, or use once.step"
+    "its function has left uncommitted writes, which a wait or a failure would lose;"
+    " commit inside the function, or use once.step"
 )
 
 
