@@ -23,8 +23,12 @@ from tq.testing.app_under_test import AppUnderTest
 
 ALERTS = "alerts"
 REPORT = "x" * (COPIED_BYTES_MAX + 1)
-PARKED, FAILED = ("default", "tasks_exhausted", ""), ("default", "new_dead_letters", "jam")
-"""The namespace, name and subject of an alert that has begun, and of one that has also ended."""
+PARKED, JAMMED = ("default", "tasks_exhausted"), ("default", "new_dead_letters")
+"""The namespace and name of an alert that has begun, and of one that has also ended.
+
+From 0.12.0, the second has then begun again, and the receiver has refused that.
+"""
+REFUSAL = b"HTTP/1.1 500 Internal Server Error\r\nContent-Length: 0\r\n\r\n"
 
 
 @asynccontextmanager
@@ -87,13 +91,23 @@ def start_reading(address: str, clock: ManualClock) -> None:
         worker.drain()
 
 
+def jam_again(address: str, clock: ManualClock) -> None:
+    with library(address, clock) as (app, worker):
+        app.client.submit_task("jam", packb([[], {}]), max_retries=0)
+        worker.drain()
+
+
 async def write_alerts(directory: Path) -> None:
     clock = ManualClock(RECORDED_AT_MS - 10 * QUIET_MS)
     async with posting(directory, clock) as (address, receiver), tq.AsyncClient(address) as client:
         await asyncio.to_thread(start_reading, address, clock)
         clock.advance(SURVEY_MS)
-        for alert in (PARKED, FAILED):
-            await until_posted(receiver, clock, "began", *alert[:2])
+        for alert in (PARKED, JAMMED):
+            await until_posted(receiver, clock, "began", *alert)
         await client.purge(status="dead_letter")
-        await until_posted(receiver, clock, "ended", *FAILED[:2])
+        await until_posted(receiver, clock, "ended", *JAMMED)
+        receiver.reply = REFUSAL
+        await asyncio.to_thread(jam_again, address, clock)
+        clock.advance(SURVEY_MS)
+        await async_wait_until(lambda: receiver.requests[-1].reply == REFUSAL)
     assert clock.now_ms() <= RECORDED_AT_MS

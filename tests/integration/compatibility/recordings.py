@@ -9,7 +9,7 @@ from pathlib import Path
 from tests.support.release import RELEASES
 
 Description = Mapping[str, set[str]]
-RECORDED = [*RELEASES]
+RECORDED = [*RELEASES, "0.12.0"]
 
 
 def directory_of(release: str) -> Path:

@@ -27,9 +27,11 @@ from tests.integration.compatibility.broker import (
 from tests.integration.compatibility.cafe import Cafe
 from tests.integration.compatibility.courier import Courier
 from tests.integration.compatibility.generations import GENERATIONS, SharedBackup
+from tests.integration.compatibility.holds import ERASED, HOLDS, write_erased, write_holds
 from tests.integration.compatibility.hotel import Hotel
 from tests.integration.compatibility.ledger import DATABASE, Ledger
 from tests.integration.compatibility.log_commands import noting_commands, unused_additions
+from tests.integration.compatibility.pharmacy import Pharmacy
 from tests.integration.compatibility.rental import HISTORIES, Rental
 from tests.integration.compatibility.stopped_calls import CALLS, Worker, step, write_calls
 from tests.integration.compatibility.travel import Travel
@@ -60,8 +62,9 @@ from tq.workflows.tree import Call, Composite, plan
 CONTINUOUS = "continuous"
 DIRECTORIES = (
     *("stopped", "crashed", "backup", "interrupted", "application"),
-    *(CONTINUOUS, GENERATIONS, HISTORIES, OBJECTS, DATABASE, CALLS, ALERTS),
+    *(CONTINUOUS, GENERATIONS, HISTORIES, OBJECTS, DATABASE, CALLS, ALERTS, HOLDS, ERASED),
 )
+APPLICATIONS = (Shop, Travel, Auction, Rental, Cafe, Ledger, Courier, Hotel, Workshop, Pharmacy)
 MINUTE_MS, HOUR_MS, DAY_MS = 60_000, 3_600_000, 86_400_000
 WORKER_ERROR = "OSError: the disk is full"
 BACKLOG = 2_500
@@ -237,7 +240,7 @@ async def write_kept_workflow(client: AsyncClient, name: str) -> None:
 
 
 async def write_failing_workers(address: str, name: str, stack: AsyncExitStack) -> None:
-    """Leave a held worker, its disconnected peer, and the record of a failing worker that has gone."""
+    """Leave a blamed worker, a disconnected and a drained peer, and the record of a worker that has gone."""
     queue, task_id = f"{name}-failing", partial(named_id, name)
     numbers = itertools.count()
     retry = RetryPolicy(base_ms=DAY_MS, cap_ms=DAY_MS)
@@ -260,10 +263,16 @@ async def write_failing_workers(address: str, name: str, stack: AsyncExitStack) 
         return any(each.worker_id == f"{name}-peer" and not each.capacity for each in await broken.workers())
 
     await async_wait_until(is_peer_away)
+    healthy = await stack.enter_async_context(AsyncClient(address))
+    await register(healthy, "healthy")
     await register(broken, "broken")
     await fail(broken, Cause.RELEASED, awaits_retry=True)
     for _ in range(POLICY.failures_min):
         await fail(broken)
+    await healthy.call(messages.UpdateTask(task_id("failing1"), run_now=True))
+    (retried,) = (await healthy.call(messages.Claim(1))).tasks
+    await healthy.call(messages.Settle((messages.SettleItem(retried.task_id, retried.token),)))
+    await healthy.drain_worker(f"{name}-healthy")
     async with AsyncClient(address) as gone:
         await register(gone, "gone")
         await fail(gone)
@@ -430,6 +439,13 @@ async def write_namespaces(client: AsyncClient, name: str) -> None:
     await client.call(messages.DeleteNamespace(f"{name}-deleted"))
 
 
+async def write_hold_policy(address: str, name: str) -> None:
+    """Register a namespace's first worker, which is the only time that the leader logs its policy."""
+    async with AsyncClient(address) as client:
+        await client.call(messages.Register(named_id(name, "first"), "first", ("default",), ("run",), 0))
+        await client.call(messages.Deregister())
+
+
 async def write_directories() -> None:
     """Write DIRECTORIES, and check that the log of `stopped` uses every command and every new field.
 
@@ -446,6 +462,8 @@ async def write_directories() -> None:
     assert not unset, unset
     await write_calls(Path(CALLS))
     await write_alerts(Path(ALERTS))
+    await write_holds(Path(HOLDS))
+    await write_erased(Path(ERASED))
     await write_application(Path("application"))
     await write_interrupted(Path("interrupted"))
     await SharedBackup(Path(GENERATIONS)).write_conflict()
@@ -480,9 +498,10 @@ async def write_twice(stopped: Path, crashed: Path) -> None:
         async with serving(stopped, clock, backup=Path(CONTINUOUS)) as at, AsyncExitStack() as stack:
             client = await stack.enter_async_context(AsyncClient(at["tcp"]))
             await write_namespaces(client, name)
+            await write_hold_policy(address_of(at, f"{name}-empty"), name)
             for namespace in ("default", NAMESPACE):
                 await write_namespace(address_of(at, namespace), name, stack)
-            for application in (Shop, Travel, Auction, Rental, Cafe, Ledger, Courier, Hotel, Workshop):
+            for application in APPLICATIONS:
                 with application(at["tcp"], clock) as running:
                     await asyncio.to_thread(running.start_work, name)
             clock.advance(now_ms - clock.now_ms())

@@ -2,18 +2,14 @@
 
 import asyncio
 import re
-import subprocess
-from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager
+from collections.abc import Callable
 from pathlib import Path
-from unittest.mock import patch
 
 import msgpack
 import pytest
 
 from tests.integration.broker.backup.running import restored
 from tests.integration.compatibility import frameworks, recordings, rows
-from tests.integration.compatibility.alerts import ALERTS, PARKED, REPORT, library, posting, until_posted
 from tests.integration.compatibility.application import ORDER, Shop, task_id
 from tests.integration.compatibility.auction import PHOTO, REFUSAL, Auction
 from tests.integration.compatibility.broker import (
@@ -27,33 +23,26 @@ from tests.integration.compatibility.broker import (
 from tests.integration.compatibility.cafe import IDLE_S, Cafe
 from tests.integration.compatibility.courier import IN_TRANSIT, LOST, Courier
 from tests.integration.compatibility.generations import GENERATIONS, SharedBackup, ids_of
+from tests.integration.compatibility.holds import ERASED
 from tests.integration.compatibility.hotel import NIGHTS, CardDeclined, Hotel
 from tests.integration.compatibility.ledger import ENDED, FAILED, WAITING, Ledger
-from tests.integration.compatibility.log_commands import noting_commands, unused_additions
-from tests.integration.compatibility.recordings import RECORDED, recorded_since
+from tests.integration.compatibility.pharmacy import DISPENSED, Pharmacy
+from tests.integration.compatibility.recordings import recorded_since
 from tests.integration.compatibility.rental import HISTORIES, Rental
 from tests.integration.compatibility.stopped_calls import CALLS, INTERRUPTED, PAGE, PAGES, UNREADABLE, Worker
 from tests.integration.compatibility.travel import GUEST, Travel
 from tests.integration.compatibility.workshop import ASSEMBLED, CATALOGUE, Workshop
-from tests.support.release import unpack
 from tests.support.waiting import DEADLINE_S, async_wait_until, wait_until
 from tq import AsyncClient, Cause, Client, Restarted, State, TaskFailed, messages
 from tq.admin.main import main as admin
 from tq.app.steps.saved.fingerprints import HAS_CHANGES, StepFingerprint
-from tq.broker.machine.commands import ApplyOptions
-from tq.broker.machine.machine import Machine
-from tq.broker.machine.outliers.table import GONE
-from tq.broker.machine.state import MachineState
 from tq.broker.machine.workflows.finishing import FINISH_MS
-from tq.broker.machine.workflows.rows import MARKING, Composite, Durable, owner_key
-from tq.broker.storage.keys import NAMESPACE_BYTES
 from tq.broker.storage.rocks import RocksStore
-from tq.broker.tables import SharedTable, Table
+from tq.broker.tables import Table
 from tq.client.aio.results import result_pages
 from tq.clock import ManualClock
 from tq.errors import InvalidStatus, NoReply, Rejected
 from tq.messages.declared import DeclaredOptions
-from tq.messages.workflows import GROUP
 from tq.model import ids
 from tq.model.task import OMITS_ALL, FlowSpec, TaskSpec
 from tq.workflows.results import find_reference
@@ -68,6 +57,7 @@ since_0_7_0 = pytest.mark.parametrize("release", recorded_since("0.7.0"))
 since_0_8_0 = pytest.mark.parametrize("release", recorded_since("0.8.0"))
 since_0_10_0 = pytest.mark.parametrize("release", recorded_since("0.10.0"))
 since_0_11_0 = pytest.mark.parametrize("release", recorded_since("0.11.0"))
+since_0_12_0 = pytest.mark.parametrize("release", recorded_since("0.12.0"))
 COUNT_OF_RUNNING = re.compile(
     r"(running|waiting|is_holding|workers|in_progress|pending|oldest_pending_age_ms|depth_\w+)(_count)?="
     r"|demand=|longest_running\."
@@ -75,30 +65,6 @@ COUNT_OF_RUNNING = re.compile(
 FACT_OF_LEASE = re.compile(
     r"(state|error|started_ms|updated_ms|token|worker_id|counters\.releases)=|attempts\."
 )
-
-
-@pytest.fixture
-def anyio_backend() -> str:
-    return "asyncio"
-
-
-@pytest.fixture(params=RECORDED)
-def release(request: pytest.FixtureRequest) -> str:
-    return request.param
-
-
-@pytest.fixture(scope="module")
-def unpacked(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    return tmp_path_factory.mktemp("unpacked")
-
-
-@pytest.fixture
-def recorded(release: str, unpacked: Path, tmp_path: Path) -> Path:
-    """A copy of the release's directories. Unlike `copytree`, `cp` keeps a sparse journal sparse."""
-    if not (original := unpacked / release).exists():
-        unpack((recordings.directory_of(release) / "directories.tar.xz").read_bytes(), original)
-    subprocess.run(["cp", "-pR", *original.iterdir(), tmp_path], check=True)
-    return tmp_path
 
 
 def with_leases_ended(contents: dict[str, set[str]]) -> dict[str, set[str]]:
@@ -123,6 +89,8 @@ async def assert_intact(addresses: dict[str, str], release: str, *, is_restored:
     for name, facts in expected.items():
         if name.startswith("override/") and "rate_count=0" in facts:
             facts.discard("rate_burst=1")  # without a rate, earlier releases reported this placeholder
+        if "demand=0" in found.get(name, ()):
+            facts.discard("demand=1")  # it stays for a minute after work, but only in memory
         for field, _, value in (fact.partition("=") for fact in found.get(name, ())):
             if field.endswith("activity") and value in ('"compensating"', '"handled"'):
                 facts.discard(f'{field}=""')  # earlier releases could not report these
@@ -387,10 +355,14 @@ async def test_a_closed_task_refuses_messages_and_an_idle_one_closes(recorded: P
 
 @since_0_6_0
 @pytest.mark.parametrize("directory", ["stopped", "crashed"])
-async def test_exhausted_tasks_stay_parked_until_a_retry_or_a_cancel(recorded: Path, directory: str) -> None:
+async def test_exhausted_tasks_stay_parked_until_a_retry_or_a_cancel(
+    recorded: Path, release: str, directory: str
+) -> None:
+    of_pharmacy = 2 if release in recorded_since("0.12.0") else 0
+
     def act(cafe: Cafe) -> None:
         assert cafe.worker.drain() == []
-        assert cafe.app.client.stats().exhausted_count == 8
+        assert cafe.app.client.stats().exhausted_count == of_pharmacy + 8
 
         cafe.handle("retried").retry()
         cafe.handle("caller").retry()
@@ -400,7 +372,7 @@ async def test_exhausted_tasks_stay_parked_until_a_retry_or_a_cancel(recorded: P
 
         assert [cafe.handle(name).result(DEADLINE_S) for name in ("retried", "caller")] == ["cake", "cake"]
         assert cafe.calls == ["refund refunded"]
-        assert cafe.app.client.stats().exhausted_count == 4  # those named `one`
+        assert cafe.app.client.stats().exhausted_count == of_pharmacy + 4  # those named `one`
 
     await continue_cafe(recorded / directory, ManualClock(RECORDED_AT_MS), act)
 
@@ -562,67 +534,6 @@ async def test_stopped_calls_end_and_their_compensation_reads_a_large_result(rec
         await async_wait_until(are_named)
 
 
-@contextmanager
-def noting_states() -> Iterator[list[MachineState]]:
-    """Yield a list that gets the state of each namespace that a broker loads, beginning with `default`."""
-    states: list[MachineState] = []
-    finish_restore = Machine.finish_restore
-
-    def note_state(machine: Machine) -> None:
-        states.append(machine.state)
-        finish_restore(machine)
-
-    with patch.object(Machine, "finish_restore", note_state):
-        yield states
-
-
-@since_0_11_0
-def test_the_interrupted_rows_have_limits_for_task_types_and_a_marking_pass(recorded: Path) -> None:
-    with closing(RocksStore.open(str(recorded / "interrupted/store"), create=False)) as store:
-        sessions = [msgpack.unpackb(row) for _, row in store.scan(SharedTable.SESSION)]
-        extras = [(key[NAMESPACE_BYTES:], row) for key, row in store.scan(SharedTable.EXTRA)]
-    owners = [msgpack.unpackb(row) for key, row in extras if key == owner_key(int.from_bytes(key[2:10]))]
-
-    assert [["run", 200]] in [row[-1] for row in sessions]
-    assert MARKING in [Composite(*row).phase for row in owners if row[0] == GROUP]
-
-
-@since_0_11_0
-async def test_the_journal_has_the_commands_and_fields_of_cluster_version_9(recorded: Path) -> None:
-    with noting_commands() as logged:
-        async with serving(recorded / "crashed", ManualClock(RECORDED_AT_MS)):
-            pass
-
-    assert unused_additions(logged, 9) == set()
-    assert any(isinstance(command, ApplyOptions) and command.tasks for command in logged)
-
-
-@since_0_11_0
-@pytest.mark.parametrize("directory", ["stopped", "crashed"])
-async def test_the_rows_have_the_fields_of_cluster_version_9(recorded: Path, directory: str) -> None:
-    """These are the fields that no request shows, so `contents.txt` lacks them."""
-    with noting_states() as states:
-        async with serving(recorded / directory, ManualClock(RECORDED_AT_MS)):
-            state = states[0]
-
-            def owner(name: str) -> Composite | Durable:
-                named = ids.from_text(task_id("two", name))
-                return state.workflows.owner((state.live_tasks.get(named) or state.find_ended(named)).seq)
-
-            (failing,) = state.find_queue_types("two-failing", "failing")
-            records = state.outliers.records[failing.number]
-            assert records.keys() == {named_id("two", "broken"), GONE}
-            assert records[GONE].failed_ms and records[named_id("two", "broken")].is_held
-            assert state.sessions[named_id("two", "peer")].is_away
-            assert {slot < 0 for slots in state.kept.values() for slot in slots} == {False, True}
-            assert owner("desk").starting_signals == ("request",)
-            for name in ("dropped repairs", "member of dropped repairs"):
-                assert owner(name).left_work and owner(name).left_count == 1
-            assert owner("dropped repairs").attempted == 1
-            assert owner("retried repairs").keeps_cancels
-            assert owner("member of retried repairs").keeps_cancels
-
-
 @since_0_11_0
 @pytest.mark.parametrize("directory", ["stopped", "crashed"])
 async def test_holds_pauses_late_options_and_defaults_still_apply(recorded: Path, directory: str) -> None:
@@ -677,28 +588,6 @@ async def test_a_replay_restores_changed_inputs_and_compares_their_digests(
 
 
 @since_0_11_0
-async def test_a_shared_result_is_read_and_a_posted_alert_ends_without_beginning_again(
-    recorded: Path,
-) -> None:
-    def act() -> None:
-        with library(address, clock) as (app, worker):
-            assert app.client.purge(status="completed", task_type="write") == 0
-            sharing, refused = (app.handle(task_id(ALERTS, name)) for name in ("sharing", "refused"))
-            assert "waits for a task that does not exist" in refused.info().state_reason
-            refused.cancel()
-            sharing.signal("close")
-            worker.drain()
-            assert sharing.result(DEADLINE_S) == len(REPORT)
-
-    clock = ManualClock(RECORDED_AT_MS)
-    async with posting(recorded / ALERTS, clock) as (address, receiver):
-        await asyncio.to_thread(act)
-        await until_posted(receiver, clock, "ended", *PARKED)
-
-    assert ("began", *PARKED) not in receiver.accepted()
-
-
-@since_0_11_0
 async def test_a_failure_that_its_caller_has_gone_on_from_becomes_handled(recorded: Path) -> None:
     async with (
         serving(recorded / "interrupted", ManualClock(RECORDED_AT_MS)) as at,
@@ -709,6 +598,69 @@ async def test_a_failure_that_its_caller_has_gone_on_from_becomes_handled(record
             return (await client.call(messages.GetTask(named_id("member", "2499")))).activity == "handled"
 
         await async_wait_until(is_handled)
+
+
+@since_0_12_0
+@pytest.mark.parametrize("directory", ["stopped", "crashed"])
+async def test_a_replay_compares_whole_inputs_and_restores_records_and_responses(
+    recorded: Path, directory: str
+) -> None:
+    def act(pharmacy: Pharmacy) -> None:
+        for name, change in {
+            "patient": {"patient_id": 2},
+            "doses": {"dose": 6},
+            "leaflet": {"warning": "wine"},
+        }.items():
+            pharmacy.serve("two", **change)
+            assert f"{name!r} differs" in "".join(pharmacy.check_replay())
+
+        pharmacy.serve("two")
+        pharmacy.handle("dispense").signal("collected")
+        pharmacy.worker.drain()
+
+        assert pharmacy.handle("dispense").result(DEADLINE_S) == DISPENSED
+        assert pharmacy.calls == []
+
+    clock = ManualClock(RECORDED_AT_MS)
+    async with serving(recorded / directory, clock) as at:
+        with Pharmacy(at["tcp"], clock) as pharmacy:
+            await asyncio.to_thread(act, pharmacy)
+
+
+@since_0_12_0
+@pytest.mark.parametrize("directory", ["stopped", "crashed"])
+async def test_retries_end_a_parked_failure_and_a_failed_compensation(recorded: Path, directory: str) -> None:
+    def act(pharmacy: Pharmacy) -> None:
+        delayed, refused = pharmacy.handle("delayed order"), pharmacy.handle("refused order")
+        assert "it is compensated only if you cancel it" in delayed.info().state_reason
+        assert "the failed compensation 'refund'" in refused.info().state_reason
+
+        delayed.retry()
+        assert pharmacy.app.client.retry_tasks(status="dead_letter", task_type="two.pharmacy.refund")
+        pharmacy.worker.drain()
+
+        assert delayed.result(DEADLINE_S) == "ordered"
+        assert refused.info().state_reason.endswith("it is out of stock")
+        assert pharmacy.calls == ["refund"]
+
+    clock = ManualClock(RECORDED_AT_MS)
+    async with serving(recorded / directory, clock) as at:
+        with Pharmacy(at["tcp"], clock) as pharmacy:
+            pharmacy.serve("two")
+            await asyncio.to_thread(act, pharmacy)
+
+
+@since_0_12_0
+def test_a_store_that_the_eraser_has_rewritten_verifies_and_opens(recorded: Path) -> None:
+    async def list_ids() -> list[bytes]:
+        async with (
+            serving(recorded / ERASED, ManualClock(RECORDED_AT_MS)) as at,
+            AsyncClient(at["tcp"]) as client,
+        ):
+            return [task.task_id for task in (await client.call(messages.ListTasks())).tasks]
+
+    assert admin(["verify", str(recorded / ERASED)]) == 0
+    assert asyncio.run(list_ids()) == [named_id(ERASED, "kept")]
 
 
 @since_0_6_0
