@@ -345,8 +345,7 @@ class Settled(NamedTuple):
 
     The last is a success, but the task has no limit with the name in `pause`, so PAUSE_ALL was applied.
 
-    compensated_types: the types of the tasks that are compensated now, and that `Register.parking_types`
-    would have parked instead.
+    compensated_types: always empty. It keeps the position of the next field.
     parked_for_signals: the tasks that are parked now only because they have accepted a plain signal. A worker
     cannot predict that, since the signal may have arrived during the attempt.
     """

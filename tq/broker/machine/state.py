@@ -252,8 +252,7 @@ class MachineState:
         self.opened_or_closed: list[Session] = []
         self.suspended: list[tuple[LiveTask, Lease]] = []
         self.revived = 0
-        # For the fields of `Settled` with these names: one item for each such task.
-        self.compensated_types: list[str] = []
+        # For the field of `Settled` with this name.
         self.parked_for_signals: list[bytes] = []
         self.ended_records: dict[bytes, EndedRecord] = {}
         # Many tasks in one entry may depend on the same finished tasks.

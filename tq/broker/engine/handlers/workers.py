@@ -497,10 +497,9 @@ def _split[Item](
         if len(replies) == len(starts):
             error = next((each for each in replies if isinstance(each, TqError)), None)
             parts = [each for each in replies if isinstance(each, Settled)]
-            compensated_types = dict.fromkeys(name for each in parts for name in each.compensated_types)
             parked = tuple([task_id for each in parts for task_id in each.parked_for_signals])
             codes = b"".join(each.codes for each in parts)
-            on_reply(error or Settled(codes, tuple(compensated_types), parked))
+            on_reply(error or Settled(codes, parked_for_signals=parked))
 
     return [(items[start : start + items_max], on_part) for start in starts]
 
