@@ -4,7 +4,15 @@ from collections import Counter, defaultdict
 from dataclasses import dataclass
 from fractions import Fraction
 
-from tq.broker.machine.commands import CancelTask, RecordStep, ReopenKeys, SettleTasks, Tick, UpdatePrefetch
+from tq.broker.machine.commands import (
+    CancelTask,
+    RaiseVersion,
+    RecordStep,
+    ReopenKeys,
+    SettleTasks,
+    Tick,
+    UpdatePrefetch,
+)
 from tq.broker.machine.old_data import PROBE_STEPS_VERSION
 from tq.errors import TqError
 from tq.messages import SETTLED_LEASE_LOST, Step
@@ -84,10 +92,12 @@ class LimitChecker:
         self._ledgers = defaultdict(Ledger)
         self._leases = None
         self._started_ms = {}
+        self._version = 0
         self.seen = Counter()
 
     def check(self, state, commands, outcome):
         """Call after every entry."""
+        version_before, self._version = self._version, state.version
         if not state.flow.keys and not self._ledgers:
             self._leases = {}
             return
@@ -99,7 +109,7 @@ class LimitChecker:
         if self._leases is None:
             self._adopt(state, leases)
         else:
-            self._follow(state, commands, outcome)
+            self._follow(state, commands, outcome, version_before)
             for lease in sorted(leases.keys() - known.keys()):
                 if lease[1] == state.index:
                     self._start(lease, leases, state.clock_ms)
@@ -126,7 +136,7 @@ class LimitChecker:
                 ledger.fallback = ledger.probe if closure.has_saved_failure else None
                 ledger.trial = closure.probe_token, closure.trial_until_ms
 
-    def _follow(self, state, commands, outcome):
+    def _follow(self, state, commands, outcome, version):
         ended, cancelled = {}, set()
         for position, (command, reply) in enumerate(zip(commands, outcome.replies, strict=True)):
             if isinstance(command, SettleTasks):
@@ -143,14 +153,16 @@ class LimitChecker:
             for lease, (at, item) in ended.items():
                 if at == position and lease in self._leases:
                     self._end(lease, item, state.clock_ms)
-            if isinstance(command, UpdatePrefetch) and state.version >= 3:
+            if isinstance(command, RaiseVersion):  # the entry's earlier commands follow the old rules
+                version = min(max(version, command.version), state.version)
+            if isinstance(command, UpdatePrefetch) and version >= 3:
                 returned = unstarted.intersection(command.returned)
                 unstarted -= returned
                 self._refund(returned, state.clock_ms)
             reply = outcome.replies[position]
             if isinstance(command, CancelTask) and not isinstance(reply, TqError):
                 cancelled.add(command.task_id)
-            if isinstance(command, RecordStep) and state.version >= PROBE_STEPS_VERSION:
+            if isinstance(command, RecordStep) and version >= PROBE_STEPS_VERSION:
                 is_held = command.step[:2] in self._started_ms and command.step.task_id not in cancelled
                 if is_held and isinstance(reply, Step) and reply.value == command.value:
                     self._save(command.step[:2], command.state, state.clock_ms)
