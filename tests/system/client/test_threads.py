@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import multiprocessing
 import threading
+import weakref
 from concurrent.futures import ThreadPoolExecutor
 from typing import TYPE_CHECKING, TypeAlias
 
 import pytest
 
 from tests.integration.client.fake_broker import FakeBroker, Fault
+from tests.support.garbage import collector_disabled
 from tq import messages
 from tq.client.sync.client import Client
 from tq.client.sync.connection import ClientConnection
@@ -120,6 +122,16 @@ def test_retired_connection_with_nothing_in_flight_closes_immediately() -> None:
         assert not link.is_open
         link.close()
         broker.wait_until(lambda: not broker.peers)
+
+
+def test_a_closed_connection_is_freed_without_the_collector() -> None:
+    with FakeBroker() as broker, collector_disabled():
+        link = ClientConnection.open(broker.address)
+        link.call(messages.Ping())
+        link.close()
+        reference = weakref.ref(link)
+        del link
+        assert reference() is None
 
 
 if TYPE_CHECKING:

@@ -19,6 +19,7 @@ arrives, it wakes a follower to take over. A single-threaded caller therefore do
 import socket
 import ssl
 import threading
+import weakref
 from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -521,12 +522,13 @@ class _Step:
     __slots__ = ("_connection", "is_active")
 
     def __init__(self, connection: ClientConnection) -> None:
-        self._connection = connection
+        # A cycle would keep a closed connection and its buffers until a full garbage collection.
+        self._connection = weakref.ref(connection)
         self.is_active = False
 
     def __enter__(self) -> None:
-        if self.is_active:
-            self._connection._fail(BrokerUnavailable("a call was interrupted while it sent or received"))
+        if self.is_active and (connection := self._connection()) is not None:
+            connection._fail(BrokerUnavailable("a call was interrupted while it sent or received"))
         self.is_active = True
 
     def __exit__(

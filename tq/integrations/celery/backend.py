@@ -90,6 +90,8 @@ class Backend(BaseKeyValueStoreBackend, AsyncBackendMixin):  # type: ignore[misc
 
     def _get_task_meta_for(self, task_id: str) -> dict[str, Any]:
         meta = self.stored_meta(task_id)
+        if meta["status"] == states.SUCCESS:
+            self.endings.note_success(task_id)
         if meta["status"] in states.READY_STATES or (ending := self.endings.find(task_id)) is None:
             return meta
         meta = self.stored_meta(task_id)  # a worker may have stored the result and settled in between
@@ -165,6 +167,8 @@ class Backend(BaseKeyValueStoreBackend, AsyncBackendMixin):  # type: ignore[misc
 
     def remove_pending_result(self, result: Any) -> Any:
         self.result_consumer.remove_waiter(result)
+        if isinstance(result, AsyncResult) and (result._cache or {}).get("status") == states.SUCCESS:
+            self.endings.note_success(result.id)
         kept = self._pending_results.concrete.get(result.id)
         if isinstance(kept, AsyncResult) and kept is not result:
             return result  # before 5.7, Celery would drop that other object, and with it its callbacks

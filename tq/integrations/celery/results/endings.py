@@ -76,6 +76,11 @@ class Endings:
             if has_failed:
                 self._store.kv.put(_forgotten_key(celery_id), b"", ttl=FORGOTTEN_SECONDS)
 
+    def note_success(self, celery_id: str) -> None:
+        """Stop remembering a task whose result has been read, since no purge can end it now."""
+        if self._broker is not None:
+            UNFINISHED.discard(self._broker, celery_id)
+
     def _find(self, broker: Client, celery_id: str) -> Ending | None:
         task = find_task(broker, celery_id, LOOKUP_SECONDS)
         if task is None:

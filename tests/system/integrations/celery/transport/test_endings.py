@@ -81,6 +81,17 @@ def test_a_purged_task_is_revoked_for_a_process_that_sent_it_or_saw_it_waiting(s
             result.get(DEADLINE_S)
 
 
+@pytest.mark.parametrize("is_awaited", [True, False])
+def test_a_sender_forgets_a_task_whose_result_it_has_read(site, app, is_awaited):
+    result, client = app.tasks["add"].delay(1, 1), endpoint_of(site.url).client
+    assert UNFINISHED.seen_s(client, result.id)
+
+    app.backend.store_result(result.id, 2, states.SUCCESS)
+
+    assert (result.get(DEADLINE_S) if is_awaited else app.backend.get_result(result.id)) == 2
+    assert UNFINISHED.seen_s(client, result.id) is None
+
+
 @pytest.mark.parametrize("is_tq", [True, False], ids=["tq", "another-backend"])
 def test_a_worker_stores_a_cancel_for_the_whole_chain(site, tmp_path, is_tq):
     with make_app(site.url, f"chain-{is_tq}", None if is_tq else f"file://{tmp_path}") as app:
