@@ -13,7 +13,7 @@ from lab.builds import run
 
 SUITE = "bookworm"
 PYTHONS = ("3.11", "3.14")
-"""The Python of SUITE, on which the last release runs, and the one that a deploy downloads."""
+"""The Python of SUITE, and the one that a deploy downloads."""
 PACKAGES = (
     *("systemd", "systemd-sysv", "systemd-container", "dbus", "libpam-systemd", "openssh-server", "sudo"),
     *("python3", "python3-venv", "iproute2", "ca-certificates", "procps", "curl", "openssl"),
@@ -72,20 +72,37 @@ def python_download(seen_as: Callable[[Path], Path]) -> Path:
     return path.replace(directory / "downloads.json")
 
 
-def wheels(checkout: Path, others: Sequence[str]) -> Path:
-    """Return a directory with what `checkout` needs to be built and run, and with each of `others`."""
-    declared = tomllib.loads((checkout / "pyproject.toml").read_text())["project"]["dependencies"]
-    constraints = checkout / "constraints.txt"
+def wheels(checkouts: Sequence[Path], others: Sequence[str]) -> Path:
+    """Return a directory with what each checkout needs to be built and run, and with each of `others`."""
+    needs = {
+        each / "constraints.txt": tomllib.loads((each / "pyproject.toml").read_text())["project"][
+            "dependencies"
+        ]
+        for each in checkouts
+    }
 
     def make(directory: Path) -> None:
         pip = (sys.executable, "-m", "pip", "--disable-pip-version-check")
-        (source,) = (each for each in declared if each.startswith(SOURCE_ONLY))
-        run(*pip, "wheel", "--no-deps", "--wheel-dir", directory, "--constraint", constraints, source)
         download = (*pip, "download", "--only-binary=:all:", "--find-links", directory, "--dest", directory)
-        for version in PYTHONS:
-            python = f"--python-version={version}"
-            run(*download, python, "--constraint", constraints, *declared, "setuptools", "wheel", "pip", "uv")
+        pythons = [f"--python-version={version}" for version in PYTHONS]
+        for constraints, declared in needs.items():
+            (source,) = (each for each in declared if each.startswith(SOURCE_ONLY))
+            run(*pip, "wheel", "--no-deps", "--wheel-dir", directory, "--constraint", constraints, source)
+            for python in pythons:
+                run(
+                    *download,
+                    python,
+                    "--constraint",
+                    constraints,
+                    *declared,
+                    "setuptools",
+                    "wheel",
+                    "pip",
+                    "uv",
+                )
+        for python in pythons:
             for each in others:
                 run(*download, python, "--no-deps", each)
 
-    return debian.cached("wheels", (declared, constraints.read_text(), others, PYTHONS), make)
+    pins = [(declared, constraints.read_text()) for constraints, declared in needs.items()]
+    return debian.cached("wheels", (pins, others, PYTHONS), make)

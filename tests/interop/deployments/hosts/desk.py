@@ -18,7 +18,7 @@ from lab.processes import Process, ProcessFailed
 from tests.interop.deployments.ledger import APPLICATION, ledger
 from tests.interop.deployments.pages import blocks_under
 from tests.support.paths import ROOT
-from tests.support.release import RELEASES
+from tests.support.release import LAST_RELEASE, RELEASES, extract_release
 from tests.support.waiting import wait_until
 
 CHECKOUT = ("tq", "deploy", "docs/operations", "pyproject.toml", "constraints.txt", "README.md", "LICENSE")
@@ -143,7 +143,9 @@ class Desk:
 def desk_with(*names):
     """Yield the desk of a site with these empty hosts. Its `ledger` has the application's reports."""
     debian_hosts.check_machine()
-    wheels = images.wheels(ROOT, LIBRARIES)
+    with tempfile.TemporaryDirectory() as directory:
+        last = extract_release(Path(directory), LAST_RELEASE, ["pyproject.toml", "constraints.txt"])
+        wheels = images.wheels([ROOT, last.path], LIBRARIES)
     with (
         tempfile.TemporaryDirectory(prefix="tq-hosts-") as directory,
         debian_hosts.site(Path(directory, "site"), wheels) as site,
